@@ -28,6 +28,18 @@ _AUTHORITY_DAYS = 3650
 _NODE_DAYS = 825
 _CLOCKS_MAY_DIFFER = timedelta(hours=1)
 _LOCAL = ("localhost", "127.0.0.1", "::1")
+_SIGNS_CERTIFICATES = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=True,
+    encipher_only=False,
+    decipher_only=False,
+)
+"""Strict clients, such as Python from 3.13 on, want this of an authority, and key identifiers of all."""
 
 
 @verb("cert-create")
@@ -45,7 +57,8 @@ def cert_create(call: Call, nodes: tuple[str, ...], directory: str) -> None:
     try:
         os.makedirs(path, exist_ok=True)
         key, authority = _authority(path)
-        until = datetime.now(UTC) + timedelta(days=_NODE_DAYS)
+        until = min(datetime.now(UTC) + timedelta(days=_NODE_DAYS), authority.not_valid_after_utc)
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
         for node_id, hosts in wanted.items():
             own = ec.generate_private_key(ec.SECP256R1())
             names = _alternative_names([node_id, *hosts, *_LOCAL])
@@ -55,6 +68,7 @@ def cert_create(call: Call, nodes: tuple[str, ...], directory: str) -> None:
                 .add_extension(names, critical=False)
                 .add_extension(usage, critical=False)
                 .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+                .add_extension(issuer, critical=False)
                 .sign(key, hashes.SHA256())
             )
             _write(f"{path}/{node_id}.key", _private(own), 0o600)
@@ -83,11 +97,21 @@ def token_create(call: Call, name: str, role: str, tokens_file: str | None) -> N
     if tokens_file:
         path = settings.absolute(tokens_file)
         try:
-            with open(path, "a", encoding="ascii", opener=_private_file) as file:
-                file.write(f"{line}\n")
+            _add_line(path, line)
         except OSError as error:
             raise StorageFailed(f"{path} can't be written: {error.strerror}") from error
     call.show({"token": token, "line": line}, lambda: output.fields({"token": token, "line": line}))
+
+
+def _add_line(path: str, line: str) -> None:
+    with open(path, "a+b", opener=_private_file) as file:
+        file.seek(0)
+        before = file.read()
+        if b"\0" in before:
+            raise BadInput(f"{path} is not UTF-8; no token was made", remedy="save it as UTF-8")
+        if before and not before.endswith(b"\n"):
+            file.write(b"\n")
+        file.write(f"{line}\n".encode())
 
 
 def _node(text: str) -> tuple[str, list[str]]:
@@ -95,6 +119,10 @@ def _node(text: str) -> tuple[str, list[str]]:
     listed = hosts.split(",")
     if not NODE_ID.fullmatch(node_id) or not all(_is_ip(host) or _HOST.fullmatch(host) for host in listed):
         raise BadInput(f"{text!r} is not ID=HOST", remedy="write it like n1=10.0.0.1, without a port")
+    if node_id == "ca":
+        raise BadInput(
+            "the files of a node named ca would replace ca.key and ca.pem", remedy="rename the node"
+        )
     return node_id, listed
 
 
@@ -108,21 +136,36 @@ def _is_ip(host: str) -> bool:
 
 def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     """The authority in this directory; a new one if there is none."""
-    if os.path.exists(f"{path}/ca.key"):
-        with open(f"{path}/ca.key", "rb") as file:
-            key: Any = serialization.load_pem_private_key(file.read(), None)
-        with open(f"{path}/ca.pem", "rb") as file:
-            return key, x509.load_pem_x509_certificate(file.read())
+    if os.path.exists(f"{path}/ca.key") or os.path.exists(f"{path}/ca.pem"):
+        return _read_authority(path)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
     made = (
         _begin("neumann authority", name, key, datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_SIGNS_CERTIFICATES, critical=True)
         .sign(key, hashes.SHA256())
     )
     _write(f"{path}/ca.pem", made.public_bytes(serialization.Encoding.PEM), 0o644)
-    _write(f"{path}/ca.key", _private(key), 0o600)  # last: with it, the pair is whole
+    _write(f"{path}/ca.key", _private(key), 0o600)
     return key, made
+
+
+def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """BadInput unless both files are there, and belong together."""
+    remedy = f"copy the cluster's ca.key and ca.pem to {path}; for a new authority, name an empty --dir"
+    try:
+        with open(f"{path}/ca.key", "rb") as file:
+            key: Any = serialization.load_pem_private_key(file.read(), None)
+        with open(f"{path}/ca.pem", "rb") as file:
+            authority = x509.load_pem_x509_certificate(file.read())
+    except (OSError, ValueError, TypeError) as error:  # the last one for a key with a password
+        raise BadInput(f"the authority in {path} can't be read: {error}", remedy=remedy) from error
+    if key.public_key() != authority.public_key():
+        raise BadInput(f"{path}/ca.key is not the key of ca.pem", remedy=remedy)
+    if authority.not_valid_after_utc <= datetime.now(UTC):
+        raise BadInput(f"{path}/ca.pem has expired", remedy="name an empty --dir for a new authority")
+    return key, authority
 
 
 def _begin(
@@ -136,6 +179,7 @@ def _begin(
         .serial_number(x509.random_serial_number())
         .not_valid_before(datetime.now(UTC) - _CLOCKS_MAY_DIFFER)
         .not_valid_after(until)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 

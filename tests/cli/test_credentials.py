@@ -1,0 +1,63 @@
+"""cert-create and token-create: what they write works, and they never spoil what is there."""
+
+from __future__ import annotations
+
+import ssl
+
+import pytest
+
+from neumann.config import Config, NodeConfig, SecurityConfig
+from neumann.env import tls
+from neumann.env.disk import RealDisk
+from neumann.server.access import load
+from tests.procedures.cluster import BIN, must, run
+
+ADMIN = BIN / "neumann-admin"
+
+
+def test_a_strict_client_takes_the_certificates(tmp_path):
+    """Bug: they lacked key usage and key identifiers. Python is strict from 3.13 on, and refused them."""
+    must([ADMIN, "cert-create", "--dir", tmp_path, "n1=127.0.0.1"])
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(tmp_path / "n1.pem", tmp_path / "n1.key")
+    client = tls.client_context(f"{tmp_path}/ca.pem")
+    client.verify_flags |= ssl.VERIFY_X509_STRICT
+    assert tls._greet_oneself(server, client)["subject"] == ((("commonName", "n1"),),)
+
+
+@pytest.mark.parametrize("mistake", ["key is away", "key is damaged", "key of a node", "node named ca"])
+def test_a_renewal_never_replaces_the_authority(tmp_path, mistake):
+    """Bug: with ca.key in the safe, a renewal made a new authority, which the other nodes did not know."""
+    must([ADMIN, "cert-create", "--dir", tmp_path, "n1=127.0.0.1"])
+    key, node = tmp_path / "ca.key", "n1"
+    match mistake:
+        case "key is away":
+            key.unlink()
+        case "key is damaged":
+            key.write_text("no key")
+        case "key of a node":
+            key.write_bytes((tmp_path / "n1.key").read_bytes())
+        case _:
+            node = "ca"
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    ended = run([ADMIN, "cert-create", "--dir", tmp_path, f"{node}=127.0.0.1"])
+    assert ended.code == 2 and "ca.key" in ended.err and len(ended.err.splitlines()) == 1
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_a_token_gets_a_line_of_its_own(tmp_path):
+    """Bug: an editor had left the last line without its end, and the new token became a part of it."""
+    tokens = tmp_path / "tokens"
+    tokens.write_text("# our programs")
+    must([ADMIN, "token-create", "shop", "write", "--tokens-file", tokens])
+    config = Config(node=NodeConfig(id="n1"), security=SecurityConfig(tokens_file=str(tokens)))
+    assert [caller.name for caller in load(RealDisk(), config).tokens.values()] == ["shop"]
+
+
+def test_no_token_is_added_to_a_file_in_utf_16(tmp_path):
+    """Bug: the file then had two encodings."""
+    tokens = tmp_path / "tokens"
+    tokens.write_text("# our programs\n", encoding="utf-16")
+    ended = run([ADMIN, "token-create", "shop", "write", "--tokens-file", tokens])
+    assert ended.code == 2 and "UTF-8" in ended.err
+    assert tokens.read_text(encoding="utf-16") == "# our programs\n"
