@@ -37,6 +37,18 @@ class Certificates(NamedTuple):
         """How to dial a peer: each way in turn. None is without TLS."""
         return {"require": (self.client,), "prefer": (self.client, None)}.get(self.mode, (None,))
 
+    def would_refuse(self, transport: asyncio.BaseTransport) -> bool:
+        """Whether an open connection would not come in now. With `require`, that is a plain one, and one with
+        a certificate from before an authority was removed."""
+        if self.mode != "require" or self.server is None:
+            return False
+        encrypted: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+        if encrypted is None:
+            return True
+        if encrypted.context is self.server or not name_of_peer(transport):
+            return False
+        return not {*encrypted.context.get_ca_certs(True)} <= {*self.server.get_ca_certs(True)}
+
 
 class Tls:
     """The certificates of this process now."""

@@ -45,7 +45,12 @@ METHODS: Mapping[str, str] = {
     **dict.fromkeys(("snapshot.describe", "snapshot.read", "table.read", counting.METHOD), NODE),
     **dict.fromkeys(("segment.read", "segment.find"), NODE),
 }
-"""RPC method -> the role that it needs. A method that is missing here needs `operate`."""
+"""RPC method -> the role that it needs. With `require`, nobody may call a method that is missing here."""
+ADMINISTRATIVE = frozenset(
+    {method for method, role in METHODS.items() if role in ("backup", "operate")}
+    - {"log.describe", "log.read"}
+)
+"""The methods that change something besides rows. Each call is logged."""
 
 
 class Caller(NamedTuple):
@@ -122,7 +127,7 @@ class Access:
         """Count what `require` would refuse, and log the first time of each host."""
         if self._loaded.certificates.mode not in ("accept", "prefer"):
             return
-        host, *_ = transport.get_extra_info("peername")
+        host = host_of(transport)
         if not is_encrypted(transport):
             self._count(f"{port} without TLS", host)
         if not caller.may:
@@ -162,6 +167,17 @@ def refusal(caller: Caller, role: str, what: str) -> Unauthorized:
         f"{what} needs {needed}",
         remedy="send Authorization: Bearer ..., use --token-file, or neumann.connect(..., token=...)",
     )
+
+
+def host_of(transport: asyncio.BaseTransport | None) -> str:
+    """The address of the other end, without its port."""
+    peer = transport.get_extra_info("peername") if transport is not None else None
+    return str(peer[0]) if peer else "a client that has gone"
+
+
+def log_call(caller: Caller, host: str, call: str, result: object) -> None:
+    """Who did what: one line for an administrative call, also if it failed or was refused."""
+    log.info("%s: %.200s: %s", f"{caller.name} at {host}" if caller.name else host, call, result)
 
 
 def _digest(token: str) -> str:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import logging
 
-from neumann.env.tls import is_encrypted, name_of_peer
+from neumann.env.tls import name_of_peer
 from neumann.errors import BadInput, NeumannError, Unauthorized, Unavailable
 from neumann.format.times import NS_PER_S
 from neumann.node.node import Node
-from neumann.server.access import Access, Caller, allows, refusal
+from neumann.server.access import NOBODY, Access, Caller, allows, host_of, log_call, refusal
 from neumann.server.connections import Connections
 from neumann.server.http import HttpCounters, error_answer
 from neumann.server.origin import check_origin, host_names
@@ -43,6 +43,8 @@ class Dispatch:
         self._connections = connections
         self._names = host_names(node.config)
         self._clock = node.env.clock
+        self._streams: dict[Request, Route] = {}
+        access.changed.append(self._judge_streams)
         self.common_headers = {"X-Neumann-Node": node.config.node.id, **GUARDING_HEADERS}
         """Those of every answer."""
 
@@ -57,17 +59,19 @@ class Dispatch:
         methods, placed = self._routes.find(request.path)
         route, owner = methods.get(method, (None, None))
         self._connections.begin(request.connection)
+        is_logged = method != "GET" and route is not None and route.path.startswith("/admin/")
+        caller, host = NOBODY, host_of(request.connection.transport) if is_logged else ""
         reply: Reply
         try:
             check_origin(request.method, request.headers, None if self._access.asks_http() else self._names)
-            caller = self._admit(request, route)
+            caller = self._caller(request)
+            self._admit(request, route, caller)
             if route is None:
                 reply = _no_route(request, sorted(methods))
             else:
+                if route.streams is not None:
+                    self._streams[request] = route
                 reply = await route.answer(owner, request, placed)
-                if method != "GET" and route.path.startswith("/admin/"):
-                    who = " at ".join(filter(None, (caller.name, _host(request))))
-                    _log.info("%s: %s %s: %d", who, method, request.path, reply.status)
         except NeumannError as error:
             reply = error_answer(error)
         except InParts:
@@ -77,33 +81,44 @@ class Dispatch:
             reply = error_answer(NeumannError(f"this is a bug in neumann: {error!r:.200}"))
         finally:
             self._connections.end(request.connection)
+            self._streams.pop(request, None)
+        if is_logged:
+            log_call(caller, host, f"{method} {request.path}", reply.status)
         path = route.plain_path if route is not None else _NOWHERE
         self._counters.count(path, reply.status, self._clock.monotonic_ns() - started_ns)
         return reply
 
-    def _admit(self, request: Request, route: Route | None) -> Caller:
-        """Refuse a caller that may not do this."""
+    def _caller(self, request: Request) -> Caller:
+        """Who asks. Ends a connection that would not come in any more."""
         transport = request.connection.transport
         if transport is None:  # its certificate went with it, so nobody can say who asks
             raise Unavailable("the client went away before the answer")
         access = self._access
+        if access.tls.now.would_refuse(transport):
+            request.connection.force_close()
+            raise Unauthorized(
+                "this connection is from before a reload", remedy="connect again, with https://"
+            )
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         caller = access.caller(token, name_of_peer(transport), self._node.is_member)
         access.judge("HTTP", transport, caller)
-        if not access.asks_http():
-            return caller
-        if access.is_closed and not is_encrypted(transport):  # it was open before
-            request.connection.force_close()
-            raise Unauthorized("this port takes only TLS now", remedy="use https://")
-        role = route.role if route is not None else "operate"
-        if not allows(caller, role):
-            raise refusal(caller, role, f"{request.method} {request.path}")
         return caller
 
+    def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:
+        """Refuse a caller that may not do this."""
+        role = route.role if route is not None else "operate"
+        if self._access.asks_http() and not allows(caller, role):
+            raise refusal(caller, role, f"{request.method} {request.path}")
 
-def _host(request: Request) -> str:
-    transport = request.connection.transport
-    return str(transport.get_extra_info("peername")[0]) if transport is not None else "a client that has gone"
+    def _judge_streams(self) -> None:
+        """Cut off the streams of callers that a reload has locked out."""
+        for request, route in list(self._streams.items()):
+            transport = request.connection.transport
+            try:
+                self._admit(request, route, self._caller(request))
+            except (Unauthorized, Unavailable):
+                if transport is not None:
+                    transport.abort()
 
 
 def _no_route(request: Request, allowed: list[str]) -> Reply:

@@ -18,7 +18,7 @@ from typing import Any, cast
 import msgpack
 
 from neumann.env.listen import Listener
-from neumann.env.tls import is_encrypted, name_of_peer
+from neumann.env.tls import name_of_peer
 from neumann.env.together import Together
 from neumann.errors import (
     BackPressure,
@@ -37,7 +37,16 @@ from neumann.node.lines import BESIDE
 from neumann.node.node import Node
 from neumann.replica.answers import Version
 from neumann.replica.reader import READ_INDEX
-from neumann.server.access import METHODS, NOBODY, Access, methods_for, refusal
+from neumann.server.access import (
+    ADMINISTRATIVE,
+    METHODS,
+    NOBODY,
+    Access,
+    host_of,
+    log_call,
+    methods_for,
+    refusal,
+)
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +114,7 @@ class _Connection(asyncio.Protocol):
         self._unpacker = rpc.new_unpacker()
         self._message_bytes = 0
         self._is_spare = False
-        self._name = ""
+        self._name = self._token = self._host = ""
         self._caller = NOBODY
         self._methods: frozenset[str] | None = None  # None: all
         self._silence: asyncio.TimerHandle | None = None
@@ -128,28 +137,39 @@ class _Connection(asyncio.Protocol):
         self._together = Together(self._transport)
         self._transport.set_write_buffer_limits(high=_UNREAD_BYTES_MAX)
         connections[self] = None
-        self._name = name_of_peer(transport)
-        self._caller = self._server.access.caller("", self._name, self._node.is_member)
+        self._name, self._host = name_of_peer(transport), host_of(transport)
         self.judge()
         self._silence = asyncio.get_running_loop().call_later(_SILENT_S, self.abort)
 
     def judge(self) -> None:
-        """See what this connection may do now. A plain one ends when TLS is required."""
-        self._methods = methods_for(self._caller.may) if self._server.access.is_closed else None
-        if self._methods is not None and self._transport is not None and not is_encrypted(self._transport):
+        """See who calls, and what it may do now. End a connection that would not come in any more."""
+        access = self._server.access
+        self._caller = access.caller(self._token, self._name, self._node.is_member)
+        self._methods = methods_for(self._caller.may) if access.is_closed else None
+        if self._transport is not None and access.tls.now.would_refuse(self._transport):
             self.abort()
+
+    def _is_refused(self, method: str) -> bool:
+        """Look again before a refusal: the caller may be a node that has become a member meanwhile."""
+        if self._name:
+            self.judge()
+        return self._methods is not None and method not in self._methods
 
     def _greet(self, params: Sequence[Any]) -> None:
         """Take the token of a hello. This happens at once: the next request may be in the same bytes."""
-        token = params[1] if len(params) > 1 and type(params[1]) is str else ""
-        access = self._server.access
-        self._caller = access.caller(token, self._name, self._node.is_member)
-        if self._transport is not None:
-            access.judge("RPC", self._transport, self._caller)
+        self._token = params[1] if len(params) > 1 and type(params[1]) is str else ""
         self.judge()
+        if self._transport is not None:
+            self._server.access.judge("RPC", self._transport, self._caller)
 
     def _refusal(self, method: str) -> NeumannError:
-        return refusal(self._caller, METHODS.get(method, "operate"), method)
+        error = refusal(self._caller, METHODS.get(method, "operate"), method)
+        self._log_call(method, error.code)
+        return error
+
+    def _log_call(self, method: object, result: str) -> None:
+        if type(method) is str and method in ADMINISTRATIVE:
+            log_call(self._caller, self._host, method, result)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -185,7 +205,7 @@ class _Connection(asyncio.Protocol):
                     _, call_id, method, params = message
                     if type(call_id) is not int or type(params) is not tuple:
                         raise BadInput("a request has an integer as id and an array of params")
-                    if self._methods is not None and method not in self._methods:
+                    if self._methods is not None and method not in self._methods and self._is_refused(method):
                         self._refuse(call_id, self._refusal(method))
                     elif self._is_spare:
                         self._begin_task(call_id, method, params)
@@ -204,7 +224,7 @@ class _Connection(asyncio.Protocol):
                 elif kind == rpc.NOTIFICATION and message[1:2] == ("raft",):
                     (payload,) = message[2]
                     self._is_spare = False
-                    if self._methods is not None and "raft" not in self._methods:
+                    if self._methods is not None and "raft" not in self._methods and self._is_refused("raft"):
                         raise self._refusal("raft")
                     if (replica := self._node.replica) is not None:
                         replica.peers.on_message(payload, self._reply, self._name)
@@ -308,14 +328,19 @@ class _Connection(asyncio.Protocol):
 
     async def _answer(self, call_id: int, method: str, params: Sequence[Any]) -> None:
         """Carry out one request and send its answer, whatever happens."""
+        result = "outcome_unknown"
         try:
             packed = rpc.pack((rpc.ANSWER, call_id, None, await self._perform(method, params)))
+            result = "done"
         except NeumannError as error:
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(error), None))
+            result = error.code
         except Exception as error:
             log.exception("%s failed", method)
             failure = NeumannError(f"{method} failed on this node: {error!r}", remedy="see the node's log")
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(failure), None))
+        finally:
+            self._log_call(method, result)
         if self._transport is not None:
             self._transport.write(packed)
 

@@ -283,6 +283,97 @@ async def test_a_bad_file_changes_nothing(closed: Closed) -> None:
     assert load(disk, closed.config).tokens == before.tokens
 
 
+def read_again(closed):
+    closed.reload.access.use(load(closed.node.env.disk, closed.config))
+
+
+def revoke(closed, role):
+    tokens = closed.files / "tokens"
+    tokens.write_text(
+        "".join(line for line in tokens.read_text().splitlines(True) if f"a-{role}" not in line)
+    )
+    read_again(closed)
+
+
+async def test_a_revoked_token_ends_on_an_open_connection(closed):
+    """Bug: a program kept its rights for as long as it stayed connected."""
+    access = {"token": closed.tokens["write"], "ca_file": str(closed.files / "ca.pem")}
+    async with neumann.connect(closed.config.node.listen, **access) as store:
+        revoke(closed, "read")
+        await store.put("t", "k", 1)
+        revoke(closed, "write")
+        with pytest.raises(Unauthorized):
+            await store.put("t", "k", 2)
+
+
+async def test_a_revoked_token_ends_a_stream(closed):
+    """Bug: a watcher over HTTP got every later change."""
+    url = f"https://{closed.config.node.admin_listen}/kv/t"
+    reader, writer = ({"Authorization": f"Bearer {closed.tokens[role]}"} for role in ("read", "write"))
+    async with (
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context())) as session,
+        session.get(f"{url}?watch=true", headers=reader) as revoked,
+        session.get(f"{url}?watch=true", headers=writer) as kept,
+    ):
+        revoke(closed, "read")
+        async with session.put(f"{url}/secret", data="1", headers=writer):
+            assert (await kept.content.readuntil(b"secret")).endswith(b"secret")
+        with pytest.raises(aiohttp.ClientError):
+            await revoked.content.readuntil(b"secret")
+
+
+async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
+    """Bug: a stolen key went on working on the connections that it had opened."""
+    url = f"https://{closed.config.node.admin_listen}/metrics"
+    wire = await hello(closed, closed.context("n2"), None)
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context("n2"))) as session:
+        run("cert-create", "--dir", str(closed.files), "n1=127.0.0.1")  # a renewal ends nothing
+        read_again(closed)
+        assert await wire.ask("status", []) is None
+        assert b"neumann_" in await (await session.get(url)).read()
+        for name in ("ca.key", "ca.pem"):
+            (closed.files / name).unlink()
+        run("cert-create", "--dir", str(closed.files), "n1=127.0.0.1")
+        read_again(closed)
+        with pytest.raises(ConnectionError):
+            await wire.ask("status", [])
+        with pytest.raises(aiohttp.ClientError):
+            await session.get(url)
+    wire.writer.close()
+
+
+async def test_a_node_that_called_before_member_add_comes_in_after_it(closed):
+    """Bug: a node that was started first stayed a stranger on its connection, and never joined."""
+    wire = await hello(closed, closed.context("stranger"), None)
+    assert isinstance(await wire.ask("who", []), Unauthorized)
+    await closed.node.member_add("stranger", "127.0.0.1:2")
+    assert await wire.ask("who", []) is None
+    wire.writer.close()
+
+
+async def test_every_administrative_call_is_logged(closed, caplog):
+    """Bug: the log had no call over RPC, and none that failed or was refused."""
+    caplog.set_level("INFO")
+    url = f"https://{closed.config.node.admin_listen}/admin"
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context())) as session:
+        for role, path in (("backup", "snapshot"), ("backup", "restore-points"), ("read", "snapshot")):
+            headers = {"Authorization": f"Bearer {closed.tokens[role]}"}
+            await (await session.post(f"{url}/{path}", headers=headers)).read()
+    wire = await hello(closed, closed.context(), closed.tokens["backup"])
+    for method, params in (("restore_point", ["x"]), ("snapshot", []), ("admin.member_remove", [{}])):
+        await wire.ask(method, params)
+    await wire.ask("admin.status", [{}])
+    wire.writer.close()
+    assert [line for line in caplog.messages if line.startswith("a-")] == [
+        "a-backup at 127.0.0.1: POST /admin/snapshot: 200",
+        "a-backup at 127.0.0.1: POST /admin/restore-points: 400",
+        "a-read at 127.0.0.1: POST /admin/snapshot: 403",
+        "a-backup at 127.0.0.1: restore_point: done",
+        "a-backup at 127.0.0.1: snapshot: bad_input",
+        "a-backup at 127.0.0.1: admin.member_remove: forbidden",
+    ]
+
+
 def test_certificates_are_renewed_by_the_same_authority(tmp_path: Path, free_ports: Callable) -> None:
     run("cert-create", "--dir", str(tmp_path), "n1=127.0.0.1")
     authority, first = (tmp_path / "ca.pem").read_bytes(), (tmp_path / "n1.pem").read_bytes()
