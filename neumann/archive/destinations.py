@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import posixpath
 import sys
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -90,7 +91,7 @@ def destination(places: Places, name: str, token: bytes) -> Destination:
         path = place(name, "the archive")
         objects = places.objects(path)
         assert objects is not None
-        objects.list(path)
+        objects.check_bucket(path)
         return StoreDestination(objects, path)
     return directory_destination(places.host(name) or places.disk, name, token)
 
@@ -109,9 +110,14 @@ class DirectoryDestination:
         self.place = path
         self._files = files
         self._token = token.hex()
+        self._temporary: set[str] = set()
+        self._has_listed = False
 
     def list(self) -> list[str]:
-        return self._files.list(self.place)
+        listed = self._files.list(self.place)
+        self._temporary = {name for name in listed if name.endswith(names.TEMPORARY)}
+        self._has_listed = True
+        return listed
 
     def head(self, name: str, length: int) -> bytes:
         file = self._files.open(f"{self.place}/{name}")
@@ -188,8 +194,10 @@ class DirectoryDestination:
 
     def _remove_leftovers(self, name: str) -> None:
         """Remove temporary copies of killed pushes of this file. A push that still runs fails, and is
-        repeated."""
-        for other in self.list():
+        repeated. An archive may have 100,000 files, so this goes by the last listing."""
+        if not self._has_listed:
+            self.list()
+        for other in sorted(self._temporary):
             token = other.removeprefix(f"{name}.").removesuffix(names.TEMPORARY)
             if other == f"{name}.{token}{names.TEMPORARY}" and "." not in token:
                 self._unlink(f"{self.place}/{other}")
@@ -198,6 +206,7 @@ class DirectoryDestination:
         """Write the bytes under a temporary name, sync them, and read them back."""
         self._remove_leftovers(name)
         path = f"{self.place}/{name}.{self._token}{names.TEMPORARY}"
+        self._temporary.add(posixpath.basename(path))
         try:
             write_new(self._files, path, data)
             if read_file(self._files, path) != data:
@@ -217,6 +226,7 @@ class DirectoryDestination:
     def _unlink(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             self._files.unlink(path)
+        self._temporary.discard(posixpath.basename(path))
 
 
 class StoreDestination:

@@ -17,6 +17,7 @@ The model is PostgreSQL's basic_archive (reference: backup.sgml, contrib/basic_a
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 from shlex import quote
 from typing import NamedTuple
@@ -92,7 +93,8 @@ def _archive(file: _File, target: Destination, create: bool) -> PushResult:
     if create and file.history is None:
         raise BadInput(f"{file.name} begins no archive", remedy="--create goes with a .history file")
     try:
-        _check_archive(target, file, create)
+        if file.history is not None or not _has_history(target, file):
+            _check_archive(target, file, create)
         did = _put(target, file)
         target.settle(file.name)
     except OSError as error:
@@ -144,17 +146,23 @@ def _examine(name: str, data: bytes, path: str) -> _File:
 # --- whose archive it is -------------------------------------------------------------------------
 
 
+def _has_history(target: Destination, segment: _File) -> bool:
+    """Whether the history of this segment is there. That is the usual case, and needs no listing."""
+    name = names.history_name(segment.timeline)
+    held = target.read(name)
+    if held is None:
+        return False
+    return history_format.decode(held.data, f"{target.place}/{name}").cluster_id == segment.cluster_id
+
+
 def _check_archive(target: Destination, file: _File, create: bool) -> None:
     """Check that the place is this cluster's archive, or that the file may begin one there."""
     histories: dict[Timeline, History] = {}
-    damaged: dict[Timeline, NeumannError] = {}
     found = target.list()
     for name in found:
         if (timeline := names.parse_history(name)) is not None and (held := target.read(name)) is not None:
-            try:
+            with contextlib.suppress(Corrupt, FormatTooNew):  # it stops only the segments of its timeline
                 histories[timeline] = history_format.decode(held.data, f"{target.place}/{name}")
-            except (Corrupt, FormatTooNew) as error:
-                damaged[timeline] = error
     owners = {history.cluster_id for history in histories.values()}
     if not histories:
         owners = _owners_of_segments(target, found)
@@ -166,8 +174,6 @@ def _check_archive(target: Destination, file: _File, create: bool) -> None:
             "nodes, type neumann-admin rejoin on each, and wal-replay --until latest on one",
         )
     if file.history is None:
-        if file.timeline in damaged:
-            raise damaged[file.timeline]
         if file.timeline not in histories:
             raise _unstamped(target.place, file)
     elif not (owners or create or len(file.history.records) == 1):

@@ -96,10 +96,13 @@ class ObjectFiles:
             names |= sizes.keys()
         return sorted(names - {""})  # the directory itself, made in a console
 
-    def _pages(self, path: str) -> Iterator[dict[str, Any]]:
+    def check_bucket(self, path: str) -> None:
+        """NotFound if the bucket of this path does not exist. One request, however much is in it."""
+        next(self._pages(path, MaxKeys=1))
+
+    def _pages(self, path: str, **more: object) -> Iterator[dict[str, Any]]:
         bucket, key = _split(path)
         begin = f"{key}/" if key else ""
-        more: dict[str, str] = {}
         while True:
             with self._failures(path):
                 page = self._client.list_objects_v2(Bucket=bucket, Prefix=begin, Delimiter="/", **more)
