@@ -18,7 +18,7 @@ from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.extent import note_log
 from neumann.backup.repository import BACKUP, COPY, PIN, Backup, Repository
 from neumann.env.doors import ReadableFile
-from neumann.env.files import read_file
+from neumann.env.files import read_file, size_of
 from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound
 from neumann.format import names
 from neumann.format.checksum import digest
@@ -73,6 +73,7 @@ def copy(
             wrong.append(NotFound(f"{what} {name} is missing in {source.place}: {error}"))
         if progress is not None:
             progress(number + 1, len(work))
+    _copy_pins(source, target, there | copied)
     if log and not wrong:
         note_log(target)
     newest = next((backup.id for backup in backups if backup.id in there | copied), "")
@@ -96,8 +97,16 @@ def _missing_log(source: Repository, target: Repository) -> list[str]:
         name
         for name in histories + segments
         if name not in known
-        or source.files.open(f"{here}/{name}").size() != target.files.open(f"{there}/{name}").size()
+        or size_of(source.files, f"{here}/{name}") != size_of(target.files, f"{there}/{name}")
     ]
+
+
+def _copy_pins(source: Repository, target: Repository, backups: set[str]) -> None:
+    """Pin these backups there for at least as long as here."""
+    there = inventory.read_pins(target)
+    for name, until_ns in inventory.read_pins(source).items():
+        if name in backups and until_ns > there.get(name, 0) and (pin := source.read_record(PIN, name)):
+            target.write_record(PIN, name, pin)
 
 
 def _copy_backup(source: Repository, target: Repository, backup: Backup, now_ns: int) -> int:
@@ -105,9 +114,8 @@ def _copy_backup(source: Repository, target: Repository, backup: Backup, now_ns:
     path = backup.published.path
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
     made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns)
-    for kind in (BACKUP, PIN):
-        if (record := source.read_records(kind).get(backup.id)) is not None:
-            target.write_record(kind, backup.id, record)
+    if record := source.read_record(BACKUP, backup.id):
+        target.write_record(BACKUP, backup.id, record)
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
     state_ns = inventory.state_ns(backup)
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, state_ns))

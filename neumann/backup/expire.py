@@ -62,7 +62,8 @@ def prepare(repository: Repository, found: Inventory, keep: Keep, now_ns: int) -
             old.append(name)
     deletes = _deletes(repository, found, plan, due, now_ns)
     going = [*plan.going, *_unneeded_tables(repository, found, set(plan.going), now_ns)]
-    left = [path for path in going if path not in deletes]
+    deleted = set(deletes)
+    left = [path for path in going if path not in deleted]
     return Expiry(
         plan,
         tuple(deletes),

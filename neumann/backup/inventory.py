@@ -5,6 +5,7 @@ An error in reading is passed on. So a listing that fails never looks like a rep
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -153,7 +154,8 @@ def _segment_facts(listed: Sequence[str]) -> list[SegmentFact]:
         parsed = names.parse_segment(name) or names.parse_part(name)
         if parsed is not None:
             timeline, first_index = parsed
-            ends = [index - 1 for other, index in wholes if other == timeline and index > first_index]
+            after = bisect_right(wholes, parsed)
+            ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
             found.append(
                 SegmentFact(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=_NO_END))
             )

@@ -1,68 +1,61 @@
-"""Remembers what the headers of sealed segments say, so that `backup-list` reads only newer ones.
+"""Remembers what the headers of sealed segments say, so that `backup-list` and `expire` read only newer ones.
 
 A sealed segment never changes. `expire` runs after each backup, and writes the record. What it says of a
 segment counts as long as the file has the same size. `wal-list`, `wal-verify`, `drill` and every restore read
 the files themselves.
+
+A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
 
 from __future__ import annotations
 
-import posixpath
+import base64
 from typing import Any
+
+import msgpack
 
 from neumann.backup.repository import LOG, Repository
 from neumann.format import names
-from neumann.format.ids import LogPoint
+from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SegmentHeader
-from neumann.recovery.catalog import Catalog, SegmentFile
-from neumann.snapshot.segment_file import End, RestorePoint, SegmentScan
+from neumann.recovery.catalog import Catalog, KnownSegment
+from neumann.snapshot.segment_file import End, RestorePoint, Seal, SegmentScan
 
 _NAME = "headers"
+_PACKED_BYTES_MAX = 23 * 1024 * 1024
+"""A record may have 32 MiB, with base64. That is room for the newest 200,000 segments."""
 
 
 def open_log(repository: Repository) -> Catalog:
     """The log of the repository, with what is known of it."""
-    catalog = Catalog(repository.files, f"{repository.place}/{names.WAL}")
-    known: dict[str, list[Any]] = repository.read_records(LOG).get(_NAME, {})
-    for segment in catalog.files:
-        size, *fields = known.get(posixpath.basename(segment.path), [-1])
-        if size == segment.bytes:
-            catalog.know(segment, _scan(segment, fields))
-    return catalog
+    rows = msgpack.Unpacker(use_list=False)
+    rows.feed(base64.b64decode(repository.read_record(LOG, _NAME).get("segments", "")))
+    return Catalog(repository.files, f"{repository.place}/{names.WAL}", known=map(_known, rows))
 
 
 def remember_log(repository: Repository) -> None:
     """Read the headers that are not known yet, and write all of them down."""
-    catalog = open_log(repository)
-    found = {}
-    for segment in catalog.files:
+    catalog, packed = open_log(repository), bytearray()
+    for segment in reversed(catalog.files):
         scan = catalog.scan(segment, bodies=False)
-        if scan.end is End.SEALED:
-            fields = [
-                scan.last,
-                scan.first_time_ns,
-                scan.last_time_ns,
-                scan.entries,
-                scan.points,
-                scan.ended_ns,
-            ]
-            found[posixpath.basename(segment.path)] = [segment.bytes, *fields]
-    repository.write_record(LOG, _NAME, found)
+        if scan.seal is not None and not catalog.is_partial(segment):
+            packed += msgpack.packb(_row(segment.bytes, scan, scan.seal))
+        if len(packed) > _PACKED_BYTES_MAX:
+            break
+    repository.write_record(LOG, _NAME, {"segments": base64.b64encode(packed).decode()})
 
 
-def _scan(segment: SegmentFile, fields: list[Any]) -> SegmentScan:
-    last, first_ns, last_ns, entries, points, ended_ns = fields
-    previous = segment.previous
-    return SegmentScan(
-        SegmentHeader(
-            segment.cluster_id, segment.timeline, segment.first_index, previous.term, previous.chain
+def _row(size: int, scan: SegmentScan, seal: Seal) -> tuple[Any, ...]:
+    return size, scan.header, scan.last, scan.first_time_ns, scan.entries, scan.points, scan.ended_ns, seal
+
+
+def _known(row: tuple[Any, ...]) -> KnownSegment:
+    size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
+    header, seal = SegmentHeader(cluster_id, Timeline(*timeline), *begin), Seal(*sealed)
+    named = tuple(RestorePoint(*point) for point in points)
+    return KnownSegment(
+        size,
+        SegmentScan(
+            header, LogPoint(*last), first_ns, seal.time_ns, entries, End.SEALED, "", named, ended_ns, seal
         ),
-        LogPoint(*last),
-        first_ns,
-        last_ns,
-        entries,
-        End.SEALED,
-        "",
-        tuple(RestorePoint(*point) for point in points),
-        ended_ns,
     )

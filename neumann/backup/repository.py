@@ -179,6 +179,12 @@ class Repository:
                 found[name] = _decode(f"{kind}/{name}", data, f"{self.place}/{folder}/{file}")
         return found
 
+    def read_record(self, kind: str, name: str) -> dict[str, Any]:
+        """One record; empty if it is not there. Corrupt if it is damaged."""
+        path = f"{RECORDS}/{kind}/{name}{_SUFFIX}"
+        data = self.read(path)
+        return {} if data is None else _decode(f"{kind}/{name}", data, f"{self.place}/{path}")
+
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""
         if not _NAME.fullmatch(name):

@@ -22,6 +22,7 @@ from neumann.backup.repository import (
     CLUSTER,
     CONDEMNED,
     COPY,
+    LOG,
     PIN,
     Backup,
     Repository,
@@ -66,10 +67,10 @@ def check_repository(repository: Repository, running: str = "", progress: Progre
     """Read every byte: the log, each table once, manifests and records. `running` is the timeline of a
     cluster that runs."""
     wrong: list[NeumannError] = []
-    for kind in (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, PIN):
+    for kind in (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, LOG, PIN):
         with _noting(wrong):
             repository.read_records(kind)
-    with _noting(wrong):
+    with contextlib.suppress(Corrupt):  # noted already
         wrong += missing_log(repository)
     if any(isinstance(error, Corrupt) for error in wrong):
         backups = repository.backups(with_records=False)

@@ -59,6 +59,15 @@ def read_file(disk: Openable, path: str) -> bytes:
         file.close()
 
 
+def size_of(disk: Openable, path: str) -> int:
+    """The size of a file. Another host or a store is not asked if it has just listed the directory."""
+    file = disk.open(path)
+    try:
+        return file.size()
+    finally:
+        file.close()
+
+
 def write_new(disk: WritableFiles, path: str, data: bytes) -> None:
     """Create a file with these bytes, and sync it. Its name is durable only after sync_dir."""
     file = disk.open(path, write=True, create=True)

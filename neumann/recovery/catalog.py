@@ -3,16 +3,20 @@
 A catalog reads the first bytes of each segment, and a whole segment only for `scan`. `check_log` finds the
 gaps from the files themselves, never from a record of what was archived. A missing directory or file is
 NotFound. An error in reading is passed on, so "failed" is never taken for "not there".
+
+The archive may be in use. wal-receive removes a part as soon as its segment is whole. So a catalog first
+takes the parts into memory, and lists the segments after that.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
 from neumann.env.doors import Disk, Files
-from neumann.env.files import read_file
+from neumann.env.files import read_file, size_of
 from neumann.env.prefetch import Prefetcher
 from neumann.errors import (
     ArchiveGap,
@@ -32,8 +36,15 @@ from neumann.format.history import History
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.names import Paths
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.format.special import Marker
-from neumann.snapshot.segment_file import SEAL_BYTES_MAX, End, SegmentScan, headers_of, scan_segment, seal_in
+from neumann.snapshot.segment_file import (
+    SEAL_BYTES_MAX,
+    End,
+    Seal,
+    SegmentScan,
+    headers_of,
+    scan_segment,
+    seal_in,
+)
 from neumann.store.manifests import load_newest
 
 _Begin = tuple[bytes, int]
@@ -50,6 +61,13 @@ class SegmentFile(NamedTuple):
     previous: LogPoint
     first_time_ns: int
     bytes: int
+
+
+class KnownSegment(NamedTuple):
+    """A sealed segment whose headers somebody has read before, and the size that its file had."""
+
+    bytes: int
+    scan: SegmentScan
 
 
 class LogPart(NamedTuple):
@@ -76,14 +94,20 @@ class Catalog:
 
     `tail` is the log directory of a stopped node, or "". Its segments fill in where the archive has none, and
     its newest segment counts although it is open. Its entries may never have been committed. Those in a
-    partial segment from wal-receive were committed. `prefetcher` may fetch files before they are read.
+    partial segment from wal-receive were committed. `prefetcher` may fetch files before they are read. A
+    `known` segment is not read for its headers if it still has its size.
 
     `files` are in the order of timeline and index. `histories` has each timeline that a history file or
     `add_history` names. `is_empty`: the directory has no segment, good or damaged.
     """
 
     def __init__(
-        self, disk: Files, directory: str, tail: str = "", prefetcher: Prefetcher | None = None
+        self,
+        disk: Files,
+        directory: str,
+        tail: str = "",
+        prefetcher: Prefetcher | None = None,
+        known: Iterable[KnownSegment] = (),
     ) -> None:
         self.directory = directory
         self.tail = tail
@@ -95,19 +119,23 @@ class Catalog:
         self._prefetcher = prefetcher or Prefetcher(disk)
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
         self._last_indexes: dict[str, int] = {}
-        names_here = disk.list(directory) if directory else []
-        for name in names_here:
+        self._by_timeline: dict[Timeline, list[SegmentFile]] = {}
+        listed = disk.list(directory) if directory else []
+        self._parts = self._read_parts(listed)
+        if self._parts:
+            listed = disk.list(directory)
+        for name in listed:
             self._look_at(name)
-        self.is_empty = not any(names.parse_segment(n) or names.parse_part(n) for n in names_here)
-        self._look_at_segments(directory, map(names.parse_segment, names_here))
-        archived = {(segment.timeline, segment.first_index) for segment in self.files}
+        archived = list(filter(None, map(names.parse_segment, listed)))
+        self.is_empty = not archived and not self._parts
+        self._look_at_segments(directory, self._take_known(archived, known))
+        good = {(segment.timeline, segment.first_index) for segment in self.files}
         in_tail = map(names.parse_segment, disk.list(tail) if tail else ())
-        self._look_at_segments(tail, (parsed for parsed in in_tail if parsed not in archived))
-        known = {(segment.timeline, segment.first_index) for segment in self.files}
-        parts = {parsed: name for name in names_here if (parsed := names.parse_part(name)) is not None}
-        for parsed in [one for one in sorted(parts.keys() - known) if not self._is_in_segment(*one)]:
-            self._look_at_part(parts[parsed], *parsed)
-        self.files.sort(key=lambda segment: (segment.timeline, segment.first_index))
+        self._look_at_segments(tail, (parsed for parsed in in_tail if parsed not in good))
+        self._sort()
+        for path, data in self._parts.items():
+            self._look_at_part(path, data)
+        self._sort()
 
     def add_history(self, history: History) -> None:
         """Add the timeline of a manifest's history, and all its ancestors."""
@@ -139,10 +167,17 @@ class Catalog:
         self.files = [segment for segment in self.files if segment.cluster_id == cluster_id]
         self.histories = {t: h for t, h in self.histories.items() if t not in strange}
         self.problems = [problem for problem in self.problems if problem.timeline not in strange]
+        self._sort()
 
-    def segments(self, timeline: Timeline) -> list[SegmentFile]:
+    def segments(self, timeline: Timeline) -> Sequence[SegmentFile]:
         """The segments of one timeline, in order."""
-        return [segment for segment in self.files if segment.timeline == timeline]
+        return self._by_timeline.get(timeline, ())
+
+    def last_to_begin(self, timeline: Timeline, index: int) -> SegmentFile | None:
+        """The last segment that begins at this index or before it."""
+        segments = self.segments(timeline)
+        count = bisect_right(segments, index, key=lambda segment: segment.first_index)
+        return segments[count - 1] if count else None
 
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
         """Read a whole segment, once. With `bodies` every byte is checked, otherwise the headers of
@@ -154,16 +189,12 @@ class Catalog:
             self._scans[segment.path, bodies] = known
         return known
 
-    def know(self, segment: SegmentFile, scan: SegmentScan) -> None:
-        """Somebody has read the headers of this segment before."""
-        self._scans[segment.path, False] = scan
-
     def _known(self, segment: SegmentFile, bodies: bool) -> SegmentScan | None:
         return self._scans.get((segment.path, True)) or self._scans.get((segment.path, bodies))
 
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
         """These segments are probably read next."""
-        self._prefetcher.announce((segment.path, segment.bytes) for segment in segments)
+        self._prefetcher.announce((one.path, one.bytes) for one in segments if one.path not in self._parts)
 
     def prefetch_scans(self, segments: Iterable[SegmentFile], *, bodies: bool) -> None:
         """These segments are probably scanned next. Those that were scanned are not read again."""
@@ -171,19 +202,23 @@ class Catalog:
 
     def read(self, segment: SegmentFile) -> bytes:
         """The segment's bytes."""
-        return self._prefetcher.read(segment.path)
+        return self._parts.get(segment.path) or self._prefetcher.read(segment.path)
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
         """The headers of a segment's good frames."""
         return headers_of(self.read(segment), segment.path)
 
-    def seals(self, timeline: Timeline, index: int = 0) -> Iterator[tuple[FrameHeader, Marker]]:
+    def seals(self, timeline: Timeline, index: int = 0) -> Iterator[Seal]:
         """The markers that end the timeline's segments, from the last one before `index` on. Reads only the
-        ends of the files."""
+        ends of the files, and only of those that were not scanned."""
         segments = self.segments(timeline)
-        begins = [number for number, one in enumerate(segments) if one.first_index <= index]
-        paths = [segment.path for segment in segments[max(0, len(begins) - 2) :]]
-        yield from filter(None, map(seal_in, self._prefetcher.each(_read_end, paths)))
+        wanted = segments[max(0, sum(one.first_index <= index for one in segments) - 2) :]
+        seals = {one.path: scan.seal for one in wanted if (scan := self._known(one, False)) and scan.seal}
+        seals_of_parts = {path: seal_in(data[-SEAL_BYTES_MAX:]) for path, data in self._parts.items()}
+        found = seals | seals_of_parts
+        unread = [one.path for one in wanted if one.path not in found]
+        found.update(zip(unread, map(seal_in, self._prefetcher.each(_read_end, unread)), strict=True))
+        return filter(None, (found[one.path] for one in wanted))
 
     def problem_at(self, timeline: Timeline, index: int) -> Problem | None:
         """The damaged file of this timeline that begins at `index`, according to its name."""
@@ -196,21 +231,51 @@ class Catalog:
         elif names.parse_segment(name) is None and names.parse_part(name) is None:
             self.unknown.append(name)
 
+    def _sort(self) -> None:
+        self.files.sort(key=lambda segment: (segment.timeline, segment.first_index))
+        self._by_timeline = {}
+        for segment in self.files:
+            self._by_timeline.setdefault(segment.timeline, []).append(segment)
+
+    def _take_known(
+        self, archived: Iterable[tuple[Timeline, int]], known: Iterable[KnownSegment]
+    ) -> list[tuple[Timeline, int]]:
+        """Add the known segments, and return the others. A remote listing has told the sizes already."""
+        others = dict.fromkeys(archived)
+        for size, scan in known:
+            header = scan.header
+            begin = header.timeline, header.first_index
+            path = f"{self.directory}/{names.segment_name(*begin)}"
+            if begin in others and size_of(self._disk, path) == size:
+                del others[begin]
+                self._scans[path, False] = scan
+                self.files.append(
+                    SegmentFile(path, header.cluster_id, *begin, header.previous, scan.first_time_ns, size)
+                )
+        return list(others)
+
+    def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
+        paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
+        return dict(zip(paths, self._prefetcher.each(_read_part, paths), strict=True))
+
     def _is_in_segment(self, timeline: Timeline, index: int) -> bool:
         """Whether a whole segment has this entry. Then a part that begins there was left by wal-receive."""
-        before = [one for one in self.segments(timeline) if one.first_index < index]
-        if not before:
-            return False
-        path = max(before, key=lambda segment: segment.first_index).path
-        if path not in self._last_indexes:
-            seal = seal_in(_read_end(self._disk, path))
-            self._last_indexes[path] = seal[0].last_index if seal else 0
-        return self._last_indexes[path] >= index
+        segment = self.last_to_begin(timeline, index)
+        if segment is None or segment.first_index == index:
+            return segment is not None
+        if segment.path not in self._last_indexes:
+            seal = seal_in(_read_end(self._disk, segment.path))
+            self._last_indexes[segment.path] = seal.index if seal else 0
+        return self._last_indexes[segment.path] >= index
 
-    def _look_at_part(self, name: str, timeline: Timeline, first_index: int) -> None:
+    def _look_at_part(self, path: str, data: bytes) -> None:
+        name = path.rpartition("/")[2]
+        begin = names.parse_part(name)
+        assert begin is not None
+        if self._is_in_segment(*begin):
+            return
         try:
-            path = f"{self.directory}/{name}"
-            self.files.append(_decode_head(_read_begin(self._disk, path), path, timeline, first_index))
+            self.files.append(_decode_head((data, len(data)), path, *begin))
         except (Corrupt, FormatTooNew):  # wal-receive was killed before it wrote the header
             self.unknown.append(name)
 
@@ -244,6 +309,14 @@ def _read_begin(disk: Files, path: str) -> _Begin | Corrupt:
         return file.pread(SEGMENT_HEADER_BYTES + HEADER_BYTES, 0), file.size()
     finally:
         file.close()
+
+
+def _read_part(disk: Files, path: str) -> bytes:
+    """b"" for a part that has become a segment since the listing, and for what can't be a part."""
+    try:
+        return read_file(disk, path)
+    except (FileNotFoundError, Corrupt):
+        return b""
 
 
 def _read_end(disk: Files, path: str) -> bytes:

@@ -404,10 +404,9 @@ def _likely_segments(
 
 def _segment_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentFile | None:
     """The segment that has this entry, or that would have it if it were not damaged."""
-    found = [h for h in catalog.segments(stretch.timeline) if h.first_index <= index]
-    if not found:
+    segment = catalog.last_to_begin(stretch.timeline, index)
+    if segment is None:
         return None
-    segment = found[-1]
     if segment.first_index < index and catalog.scan(segment, bodies=False).last.index < index:
         return None
     return segment
@@ -523,10 +522,10 @@ def _end_damaged(found: SegmentScan, stop: Stop, reach: Reach) -> None:
 
 def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
     """The damaged segment that probably had this entry."""
-    before = [h for h in catalog.segments(stretch.timeline) if h.first_index < index]
-    if not before or catalog.is_partial(before[-1]):
+    before = catalog.last_to_begin(stretch.timeline, index - 1)
+    if before is None or catalog.is_partial(before):
         return None
-    found = catalog.scan(before[-1], bodies=False)
+    found = catalog.scan(before, bodies=False)
     return found if found.end is End.BROKEN else None
 
 

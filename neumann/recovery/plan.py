@@ -195,7 +195,7 @@ def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
     it (node/lines.py)."""
     newest = {segment.timeline: segment.first_index for segment in catalog.files}
     seals = chain.from_iterable(starmap(catalog.seals, newest.items()))
-    clocks = [m.clock_ns for header, m in seals if m.time_error_ns(header.time_ns) <= TIME_ERROR_MAX_NS]
+    clocks = [seal.clock_ns for seal in seals if seal.error_ns <= TIME_ERROR_MAX_NS]
     if (newest_ns := max(clocks, default=0)) > now_ns + TIME_ERROR_MAX_NS:
         raise RefusedByState(
             f"the clock of this machine shows {time_text(now_ns)}, and the archive has log of "

@@ -71,9 +71,7 @@ def wrong_times(catalog: Catalog, history: History, index: int = 0) -> list[Wron
     """The stretches of wrong time that the newest timeline of this history has from `index` on."""
     made = history.records[-1]
     marks = [TimeMark(made.base_index, made.fork_time_ns, 0, 0)]
-    for header, marker in catalog.seals(history.timeline, index):
-        error_ns = marker.time_error_ns(header.time_ns)
-        marks.append(TimeMark(header.last_index, header.time_ns, marker.clock_ns, error_ns))
+    marks += [TimeMark(*seal) for seal in catalog.seals(history.timeline, index)]
     return find_stretches(marks, made.time_ns)
 
 

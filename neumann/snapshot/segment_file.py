@@ -44,6 +44,16 @@ class RestorePoint(NamedTuple):
     time_ns: int
 
 
+class Seal(NamedTuple):
+    """What the marker at the end of a segment says about time: the log time there, the median of the voters'
+    clocks, and how wrong the log time may be. The last two are 0 at feature level 1."""
+
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    time_ns: int
+    clock_ns: int
+    error_ns: int
+
+
 class SegmentScan(NamedTuple):
     """A segment file, read from the start to its end or to the first damage.
 
@@ -62,6 +72,7 @@ class SegmentScan(NamedTuple):
     damage: str
     points: tuple[RestorePoint, ...]
     ended_ns: int | None
+    seal: Seal | None
 
 
 def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = False) -> SegmentScan:
@@ -95,10 +106,11 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         damage,
         tuple(_restore_points(data, frames)),
         next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
+        seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
     )
 
 
-def seal_in(end: bytes) -> tuple[FrameHeader, Marker] | None:
+def seal_in(end: bytes) -> Seal | None:
     """The marker that ends a sealed segment, from the last SEAL_BYTES_MAX bytes of its file, or None."""
     for offset in range(len(end) - HEADER_BYTES - 1, -1, -1):
         body_bytes = int.from_bytes(end[offset + 12 : offset + 16], "little")
@@ -106,7 +118,10 @@ def seal_in(end: bytes) -> tuple[FrameHeader, Marker] | None:
             with contextlib.suppress(FrameDamaged):
                 frame = frame_format.decode(end, offset)
                 marker = special_format.decode(frame)
-                return (frame.header, marker) if isinstance(marker, Marker) else None
+                if not isinstance(marker, Marker):
+                    return None
+                time_ns = frame.header.time_ns
+                return Seal(frame.header.last_index, time_ns, marker.clock_ns, marker.time_error_ns(time_ns))
     return None
 
 

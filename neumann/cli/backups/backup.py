@@ -11,6 +11,7 @@ import click
 
 from neumann.backup import create as engine
 from neumann.backup.extent import note_log
+from neumann.backup.known_log import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, Repository
 from neumann.cli import output
 from neumann.cli.call import Call, verb
@@ -22,7 +23,6 @@ from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, R
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.format.times import time_text
-from neumann.recovery.catalog import Catalog
 
 _POLL_S = 0.2
 _PAUSE_SHARE, _PAUSE_S_MAX = 4, 1.0
@@ -182,7 +182,7 @@ def _wait_archived(call: Call, repository: Repository, manifest: Manifest) -> bo
     except NeumannError as error:
         error.message = f"{backup}, but the log is not archived: {error.message}"
         raise
-    catalog = Catalog(repository.files, f"{repository.place}/{names.WAL}")
+    catalog = open_log(repository)
     if catalog.is_empty:
         call.note(f"{repository.place} has no log: between its backups it brings no moment back")
         return True

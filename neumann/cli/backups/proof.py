@@ -7,6 +7,7 @@ that may pass, such as a full disk here, says nothing about a backup, and is not
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import shutil
@@ -146,8 +147,10 @@ def _check_all(call: Call, repository: Repository) -> Found:
     """Read every byte. What is wrong only once was a file on its way, or one that expired."""
     said = ask_archived(call)
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
-        found = check_repository(repository, said.timeline if said else "", advance)
-        if found.wrong:
+        found = None
+        with contextlib.suppress(FileNotFoundError):
+            found = check_repository(repository, said.timeline if said else "", advance)
+        if found is None or found.wrong:
             time.sleep(_AGAIN_S)
             found = check_repository(repository, said.timeline if said else "", advance)
     if said is not None and not found.wrong:

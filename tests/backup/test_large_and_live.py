@@ -1,0 +1,141 @@
+"""A repository as it is in use: with a segment for each minute of a month, and with writers at work."""
+
+import posixpath
+import sys
+from collections import Counter
+
+import pytest
+
+from neumann.archive.destinations import destination
+from neumann.archive.push import push
+from neumann.backup import expire, inventory
+from neumann.backup.copy import copy
+from neumann.backup.known_log import open_log, remember_log
+from neumann.backup.policy import Keep
+from neumann.backup.repository import PIN
+from neumann.cli.archive import survey_facts
+from neumann.env.disk import RealDisk
+from neumann.env.objects import ObjectFiles
+from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.path import survey
+from tests.backup.months import Months
+from tests.recovery.world import SECOND, segment_files
+
+
+def with_segments(root, count):
+    root.mkdir(exist_ok=True)
+    months = Months(root)
+    months.pass_days(count, every=count // 4)
+    return months
+
+
+def list_backups(repository):
+    seen = survey(repository.files, repository.source, catalog=open_log(repository))
+    inventory.take(repository, "", seen.catalog)
+    return survey_facts(seen, seen.check.wrong)
+
+
+def count_calls(monkeypatch, kind, method):
+    """How often this method is called, by the last name of the path."""
+    counted, real = Counter(), getattr(kind, method)
+
+    def counting(self, path, *more, **named):
+        counted[posixpath.basename(path)] += 1
+        return real(self, path, *more, **named)
+
+    monkeypatch.setattr(kind, method, counting)
+    return counted
+
+
+def lines_run(work, *arguments):
+    lines, before = 0, sys.gettrace()
+
+    def trace(frame, event, argument):
+        nonlocal lines
+        lines += 1
+        return trace
+
+    sys.settrace(trace)
+    try:
+        work(*arguments)
+    finally:
+        sys.settrace(before)
+    return lines
+
+
+def test_the_work_of_a_list_grows_with_the_log_and_no_faster(tmp_path):
+    """Bug: it grew with the square, and a month of log took a quarter of an hour."""
+    few, many = (with_segments(tmp_path / str(count), count).repository() for count in (50, 200))
+    assert lines_run(list_backups, many) < 4 * lines_run(list_backups, few)
+
+
+@pytest.mark.parametrize("place", ["store"], indirect=True)
+def test_a_list_asks_a_store_for_no_known_segment(tmp_path, repository, monkeypatch):
+    """Bug: it sent two requests for each one."""
+    copy(with_segments(tmp_path, 8).repository(), repository, lambda: 0)
+    from_files = list_backups(repository)
+    remember_log(repository)
+    reads = count_calls(monkeypatch, ObjectFiles, "read")
+    assert list_backups(repository) == from_files
+    assert reads and not [name for name in reads if name.endswith(".wal")]
+
+
+@pytest.mark.parametrize("place", ["store"], indirect=True)
+def test_a_push_does_not_list_a_store(tmp_path, repository, monkeypatch):
+    """Bug: each push listed the whole log twice, which takes 90 requests after a month."""
+    months = with_segments(tmp_path, 4)
+    copy(months.repository(), repository, lambda: 0)
+    months.pass_days(1)
+    listings = count_calls(monkeypatch, ObjectFiles, "list")
+    target = destination(repository.files, f"{repository.place}/wal", b"x")
+    assert push(RealDisk(), str(segment_files(f"{months.path}/wal")[-1]), target).did == "copied"
+    assert not listings
+
+
+def test_copy_and_expire_do_not_list_the_log_for_each_file(tmp_path, monkeypatch):
+    months = with_segments(tmp_path, 60)
+    (tmp_path / "offsite").mkdir()
+    listings = count_calls(monkeypatch, RealDisk, "list")
+    assert len(copy(months.repository(), months.repository(tmp_path / "offsite"), lambda: 0).log) > 60
+    for now_ns in (0, 7200 * SECOND):
+        repository, keep = months.repository(), Keep(1, 1, 1)
+        expiry = expire.prepare(repository, inventory.take(repository), keep, now_ns)
+        deleted = expire.carry_out(repository, expiry, keep, lambda at=now_ns: at)
+    assert len(deleted) > 40 and listings["wal"] < 20
+
+
+def test_a_later_pin_is_copied_too(tmp_path):
+    """Bug: only a new backup took its pin along, so `expire` deleted the pinned one in the other place."""
+    months = with_segments(tmp_path, 4)
+    (tmp_path / "offsite").mkdir()
+    here, there = months.repository(), months.repository(tmp_path / "offsite")
+    copy(here, there, lambda: 0)
+    newest, *_, oldest = (backup.id for backup in here.backups())
+    here.write_record(PIN, oldest, {"until": None})
+    here.write_record(PIN, newest, {"until": "2030-01-01T00:00:00Z"})
+    there.write_record(PIN, newest, {"until": None})
+    copy(here, there, lambda: 0)
+    assert inventory.read_pins(there) == dict.fromkeys((newest, oldest), inventory.FOREVER_NS)
+
+
+@pytest.mark.parametrize("when", ["after the listing", "after the catalog"])
+def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
+    """Bug: a list, a drill or a restore failed if wal-receive finished a segment meanwhile."""
+    wal = f"{with_segments(tmp_path, 4).path}/wal"
+    whole = check_log(Catalog(RealDisk(), wal), bodies=True)
+    *_, finished, newest = segment_files(wal)
+    part = finished.rename(f"{finished}.part")
+    newest.rename(f"{newest}.part")
+
+    class Live(RealDisk):
+        def list(self, path):
+            listed = super().list(path)
+            if when == "after the listing" and part.exists():
+                part.rename(finished)
+            return listed
+
+    catalog = Catalog(Live(), wal)
+    if part.exists():
+        part.rename(finished)
+    assert check_log(catalog, bodies=True) == whole and not whole.wrong
+    assert len(list(catalog.seals(catalog.files[0].timeline))) == len(catalog.files)
