@@ -2,7 +2,8 @@
 
 The first byte tells which one it is: TLS begins with 0x16, and no request of ours does. Which kinds are taken
 is [security] tls, and may change while the port is open. A connection gets its protocol when it has said what
-it is, so it is bounded here until then.
+it is. Until then it has one of a few places here. When all are taken, new connections wait in the kernel, and
+the oldest one ends as soon as it has had time for a handshake.
 """
 
 from __future__ import annotations
@@ -15,23 +16,24 @@ from collections.abc import Callable
 from neumann.config import split_address
 from neumann.env.tls import Tls
 
-_ENTERING_MAX = 256
-"""Connections that have not said yet what they are. One more ends the oldest."""
-_ENTERING_S = 10.0
-_ACCEPTED_AT_ONCE = 100
-_PAUSE_S = 0.2
+_PLACES_MIN, _PLACES_MAX = 16, 256
+_ENTERING_S, _ENTERING_S_MIN = 10.0, 0.25
+_BACKLOG = 1024
+_PAUSE_S = 0.01
 _SHORT_OF_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TLS_BEGINS = b"\x16"
 
 
 class Listener:
-    """`make` gives the protocol of each connection."""
+    """`make` gives the protocol of each connection, and bounds them by `connections_max`. The places here
+    take an eighth more descriptors."""
 
-    def __init__(self, make: Callable[[], asyncio.BaseProtocol], tls: Tls) -> None:
+    def __init__(self, make: Callable[[], asyncio.BaseProtocol], tls: Tls, connections_max: int) -> None:
         self._make = make
         self._tls = tls
         self._sockets: list[socket.socket] = []
-        self._entering: dict[asyncio.Task[None], None] = {}
+        self._places = min(max(connections_max // 8, _PLACES_MIN), _PLACES_MAX)
+        self._entering: dict[asyncio.Task[None], float] = {}
 
     async def open(self, address: str) -> None:
         """Bind to all addresses of the name, and listen. OSError if that is not possible."""
@@ -40,7 +42,7 @@ class Listener:
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         try:
             for family, target in dict.fromkeys((family, target) for family, *_, target in found):
-                self._sockets.append(socket.create_server(target, family=family, backlog=_ACCEPTED_AT_ONCE))
+                self._sockets.append(socket.create_server(target, family=family, backlog=_BACKLOG))
         except OSError:
             self.close()
             raise
@@ -59,7 +61,14 @@ class Listener:
 
     def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        for _ in range(_ACCEPTED_AT_ONCE):
+        if len(self._entering) >= self._places:
+            oldest, begun_s = next(iter(self._entering.items()))
+            if loop.time() - begun_s < _ENTERING_S_MIN:
+                self._pause(listening)
+                return
+            del self._entering[oldest]
+            oldest.cancel()
+        while len(self._entering) < self._places:
             try:
                 accepted, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -67,14 +76,17 @@ class Listener:
             except OSError as error:
                 if error.errno not in _SHORT_OF_FILES:
                     raise
-                loop.remove_reader(listening)  # it would be called again and again
-                loop.call_later(_PAUSE_S, self._resume, listening)
+                self._pause(listening)
                 return
-            if len(self._entering) >= _ENTERING_MAX:
-                next(iter(self._entering)).cancel()
             task = loop.create_task(self._enter(accepted))
-            self._entering[task] = None
+            self._entering[task] = loop.time()
             task.add_done_callback(lambda ended: self._entering.pop(ended, None))
+
+    def _pause(self, listening: socket.socket) -> None:
+        """Accept nothing for a moment. Otherwise the loop would call `_accept` again and again."""
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(listening)
+        loop.call_later(_PAUSE_S, self._resume, listening)
 
     def _resume(self, listening: socket.socket) -> None:
         if listening in self._sockets:

@@ -231,7 +231,7 @@ async def serve(
     runner = web.ServerRunner(general, shutdown_timeout=_CLOSE_S)
     await runner.setup()
     quick = QuickServer(dispatch, limits, general)
-    listener = Listener(quick.accept, reload.access.tls)
+    listener = Listener(quick.accept, reload.access.tls, config.limits.connections_max)
     ends = (
         partial(quick.close, _CLOSE_S),
         runner.cleanup,

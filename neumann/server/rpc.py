@@ -72,7 +72,9 @@ class RpcServer:
         self.access = access or Access()
         self.connections: dict[_Connection, None] = {}
         self.is_closed = False
-        self._listener = Listener(lambda: _Connection(self), self.access.tls)
+        self._listener = Listener(
+            lambda: _Connection(self), self.access.tls, node.config.limits.connections_max
+        )
 
     async def listen(self, address: str) -> None:
         """Bind; InUse if the port is taken, BadInput if there is no such address."""
