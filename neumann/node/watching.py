@@ -87,14 +87,16 @@ class Watching:
             raise BadInput(f"since {since} is in the future: the newest index is {newest}")
         recent = self._recent(timeline)
         changes, through = recent.read(table, prefix, since)
-        if changes or not wait_s or through < recent.applied:
+        if not wait_s or through < recent.applied:
             return changes, through
-        through = await recent.wait(table, prefix, through, wait_s)
-        changes, reached = self._recent(timeline).read(table, prefix, through)
+        if not changes:
+            through = await recent.wait(table, prefix, through, wait_s)
+            changes, through = self._recent(timeline).read(table, prefix, through)
         if not changes:
             await self._reads.barrier()
-            changes, reached = self._recent(timeline).read(table, prefix, through)
-        return changes, reached
+            return self._recent(timeline).read(table, prefix, through)
+        await recent.turn()
+        return self._recent(timeline).read(table, prefix, changes[0].revision - 1)
 
     def _recent(self, timeline: str) -> RecentChanges:
         """What this node has applied lately. An install replaces it."""

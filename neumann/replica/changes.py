@@ -11,9 +11,11 @@ After a start the frames behind the newest snapshot are applied again, so they a
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
+import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import NamedTuple
 
 from neumann.errors import Compacted
@@ -24,15 +26,15 @@ from neumann.machine.apply import derive_rows
 
 PAGE_CHANGES = 1000
 _PAGE_BYTES = 1024 * 1024
-_LOOK_MAX = 10_000
-"""How many entries one `read` looks at, so that a watcher of a quiet table does not stop all others."""
+_LOOK_MAX, _LOOK_FRAMES_MAX = 5000, 1000
+"""How many entries and frames one `read` looks at, so that a watcher that is behind stops nobody else."""
 _FRAME_BYTES = 500
 """What a frame takes in memory besides its data."""
-_TRIM_FRAMES = 256
+_TRIM_BYTES = 128 * 1024
 _REMEMBERED_MAX = 50_000
-_WAKE_S, _WAKE_S_MAX = 0.005, 0.5
-"""Watchers are woken one after the other, so far apart, and the last one at most so late. So each of many
-watchers gets more at once, and no write waits for all of them. A single one is woken at once."""
+_TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
+"""Watchers that ask often get their answers so far apart, and each one at most so late. So many watchers of a
+busy table get more at once, and cost little. After a quiet time so many are answered without a wait."""
 
 
 class Change(NamedTuple):
@@ -47,7 +49,7 @@ class Change(NamedTuple):
 @dataclass(slots=True, eq=False)
 class _Waiting:
     """A watcher to whom there was nothing to say. When there is, `before` is an index up to which there is
-    still nothing, and `woken` follows soon."""
+    still nothing, and it is woken."""
 
     table: str
     prefix: str
@@ -76,7 +78,7 @@ class RecentChanges:
         self._waiting: dict[_Waiting, None] = {}
         self._looked_through = begin
         self._looks_soon = False
-        self._last_wake_s = 0.0
+        self._last_turn_s = -math.inf
 
     def add(self, frame: Frame, skipped: Sequence[int]) -> None:
         """A data frame was applied; `skipped` entries had no effect."""
@@ -104,19 +106,25 @@ class RecentChanges:
                 remedy="read the rows again, then watch from there; or watch with_rows=True",
                 detail={"kept_after": self._begin},
             )
-        found: list[Change] = []
-        size = looked = 0
-        for position in range(bisect_right(self._last_indexes, after), len(self._frames)):
-            changes = self._changes_of(position).get(table, [])
-            if changes and (prefix or changes[0].revision <= after):
-                changes = [one for one in changes if one.revision > after and one.key.startswith(prefix)]
-            found += changes
-            header = self._frames[position][0].header
-            size += header.body_bytes if changes else 0
-            looked += header.last_index - header.first_index + 1
-            if len(found) >= PAGE_CHANGES or size >= _PAGE_BYTES or looked >= _LOOK_MAX:
-                return _page(found, header.last_index)
-        return found, max(after, self.applied)
+        first = bisect_right(self._last_indexes, after)
+        end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
+        last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
+        found = [  # HOT: this runs for each frame and each watcher
+            change
+            for position, index in enumerate(last_indexes, first)
+            for change in (known(index) or self._changes_of(position)).get(table, ())
+        ]
+        if found and (prefix or found[0].revision <= after):
+            found = [one for one in found if one.revision > after and one.key.startswith(prefix)]
+        return _page(found, last_indexes[-1] if last_indexes else max(after, self.applied))
+
+    async def turn(self) -> None:
+        """Wait until the next watcher may have its answer."""
+        now_s = asyncio.get_running_loop().time()
+        earliest_s = now_s - _TURN_S * _TURNS_AT_ONCE
+        self._last_turn_s = min(max(earliest_s, self._last_turn_s + _TURN_S), now_s + _TURN_S_MAX)
+        if self._last_turn_s > now_s:
+            await asyncio.sleep(self._last_turn_s - now_s)
 
     async def wait(self, table: str, prefix: str, after: int, wait_s: float) -> int:
         """Wait until such a row may have changed, for so long. The caller has read up to `after`; returns the
@@ -144,20 +152,14 @@ class RecentChanges:
             for each in [one for table in changes for one in by_table.get(table, ())]:
                 if each.before is None and any(c.key.startswith(each.prefix) for c in changes[each.table]):
                     each.before = before
-                    self._wake(each)
+                    del self._waiting[each]
+                    each.wake()
         self._looked_through = self.applied
-
-    def _wake(self, waiting: _Waiting) -> None:
-        del self._waiting[waiting]
-        loop = asyncio.get_running_loop()
-        now_s = loop.time()
-        self._last_wake_s = min(max(now_s, self._last_wake_s + _WAKE_S), now_s + _WAKE_S_MAX)
-        loop.call_at(self._last_wake_s, waiting.wake)
 
     def _changes_of(self, position: int) -> dict[str, list[Change]]:
         """The changes in one frame, by table. The newest answers are remembered: all watchers want them."""
         frame, skipped = self._frames[position]
-        found = self._taken_apart.get(frame.header.first_index)
+        found = self._taken_apart.get(frame.header.last_index)
         if found is None:
             written = _Written()
             derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), written)
@@ -165,23 +167,23 @@ class RecentChanges:
             for (row, _), version in written.all.items():
                 table, key = split_row_key(row)
                 found.setdefault(table, []).append(Change(key, *version))
-            self._taken_apart[frame.header.first_index] = found
+            self._taken_apart[frame.header.last_index] = found
             self._remembered += len(written.all)
             while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
                 self._forget(next(iter(self._taken_apart)))
         return found
 
-    def _forget(self, first_index: int) -> None:
-        self._remembered -= sum(map(len, self._taken_apart.pop(first_index, {}).values()))
+    def _forget(self, last_index: int) -> None:
+        self._remembered -= sum(map(len, self._taken_apart.pop(last_index, {}).values()))
 
     def _trim(self) -> None:
         """Forget the oldest frames, many at a time, after those who wait have been told of them."""
         self._look()
-        count = 0
-        while count < len(self._frames) - 1 and (self._bytes > self._bytes_max or count < _TRIM_FRAMES):
+        count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
+        while count < len(self._frames) - 1 and self._bytes > kept_bytes:
             frame, _ = self._frames[count]
             self._bytes -= len(frame.data) + _FRAME_BYTES
-            self._forget(frame.header.first_index)
+            self._forget(frame.header.last_index)
             count += 1
         if count:
             self._begin = self._last_indexes[count - 1]
@@ -191,6 +193,9 @@ class RecentChanges:
 def _page(found: list[Change], through: int) -> tuple[list[Change], int]:
     """As many of these changes as fit in a page, only whole entries, and the index up to which these are
     all."""
+    values = filter(None, map(attrgetter("value"), found))
+    if len(found) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
+        return found, through
     size = 0
     for position, change in enumerate(found):
         is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES

@@ -6,8 +6,8 @@
 
 `event` is put or delete; a delete has no value. `id` is what `since` or Last-Event-ID takes to go on. Changes
 of one batch share a revision, and only the last of them has the id. An error ends the stream: `event: error`,
-with the same object as in other answers. Every 15 s without a change there is a comment, so that both sides
-notice a broken connection.
+with the same object as in other answers. Every 15 s without a change there is a newer `id`. So both sides
+notice a broken connection, and a client of a quiet table can go on while others are busy.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ async def stream_changes(
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await request.begin(response)
         try:
-            await _write(response, f"id: {since if since is not None else through}\n\n")
+            if changes:
+                await _write(response, f"id: {since}\n\n")
             while True:
-                for part in _parts(changes):
+                for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
                     await _write(response, part)
                 changes, through = await node.watching.read(table, prefix, through, _ALIVE_S)
         except NeumannError as error:
@@ -66,8 +67,8 @@ async def _write(response: web.StreamResponse, text: str) -> None:
 
 
 def _parts(changes: Sequence[Change]) -> Iterator[str]:
-    """The events of these changes, or a comment if there are none."""
-    text = "" if changes else ": nothing has changed\n\n"
+    """The events of these changes."""
+    text = ""
     for position, change in enumerate(changes, 1):
         body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
         if change.value is not None:

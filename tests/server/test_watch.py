@@ -169,3 +169,35 @@ def test_without_asyncio(tmp_path: Path) -> None:
         first = db.put("t", "a", 1)
         db.put("t", "b", 2)
         assert next(db.watch("t", since=first)).key == "b"
+
+
+async def test_large_values_fill_what_is_kept_and_do_not_empty_it(tmp_path):
+    """Bug: the node forgot 256 frames at a time. With large ones a watcher that was two behind was lost."""
+    async with neumann.open(str(tmp_path), watch_bytes_max="1 MiB") as db:
+        revisions = [await db.put("t", "k", bytes(50_000)) for _ in range(10)]
+        for _ in range(30):
+            revisions.append(await db.put("t", "k", bytes(50_000)))
+            changes, _ = await db.node.watching.read("t", "", revisions[-11], 0)
+            assert [change.revision for change in changes] == revisions[-10:]
+
+
+async def test_watchers_take_turns_only_if_they_ask_often(tmp_path, monkeypatch):
+    """Bugs: the last of 100 watchers heard of a single change half a second late. And a watcher that always
+    found a change never waited for its turn."""
+    async with neumann.open(str(tmp_path)) as db, asyncio.timeout(20):
+        monkeypatch.setattr("neumann.replica.changes._TURN_S", 60)
+        monkeypatch.setattr("neumann.replica.changes._TURN_S_MAX", 60)
+        since, read = await db.index(), db.node.watching.read
+        waiting = asyncio.gather(*(read("t", "", since, 30) for _ in range(100)))
+        await db.put("t", "k", 1)
+        assert [len(changes) for changes, _ in await waiting] == [1] * 100
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(read("t", "", since, 30) for _ in range(100))), 0.2)
+
+
+async def test_the_id_of_a_quiet_stream_moves_on(web, monkeypatch):
+    """Bug: a browser came back with the id of the last change, long ago, and got 410."""
+    monkeypatch.setattr("neumann.server.events._ALIVE_S", 0.05)
+    async with web.session.get(f"{web.url}/kv/quiet?watch=true") as response, asyncio.timeout(10):
+        revision = (await web.ask("PUT", "/kv/busy/k", 1)).body["revision"]
+        assert b"event:" not in await response.content.readuntil(f"id: {revision}\n\n".encode())
