@@ -19,6 +19,7 @@ WrongHistory or TimelineChanged.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Self, cast
 
@@ -36,7 +37,7 @@ from neumann.machine.outcome import Outcome, index_of
 from neumann.query.statement import Params, QueryResult
 
 _ATTEMPT_S = 2.0
-"""How long one attempt of a write waits for its answer: a dead machine does not close the connection."""
+"""How long one attempt of a write, get or watch waits: a dead machine does not close the connection."""
 _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
 """Refusals that end when another node leads. The caller decides about all others."""
@@ -149,7 +150,9 @@ class Client(Store):
         """A watcher waits at the server, so it takes no turn from other calls."""
         wait_s = min(WATCH_S, self._timeout_s / 3)
         asked = (table, prefix, since, wait_s, self.timeline or "")
-        changes, through = await self._ask(self._here(), "watch", asked, self._deadline(), repeatable=True)
+        changes, through = await self._ask(
+            self._here(), "watch", asked, self._deadline(), repeatable=True, attempt_s=wait_s + _ATTEMPT_S
+        )
         return changes, through
 
     # --- writes ----------------------------------------------------------------------------------
@@ -232,19 +235,31 @@ class Client(Store):
         repeatable = repeatable or method in ("get", "scan", "query", "tables", "status")
         async with contact.turns:
             deadline = contact.deadline(begun_s, self._timeout_s)
-            answer = await self._ask(contact, method, params, deadline, repeatable=repeatable)
+            attempt_s = _ATTEMPT_S if method == "get" else math.inf  # the others may have much to do
+            answer = await self._ask(
+                contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
+            )
             contact.answered_s = contact.loop.time()
             return answer
 
     async def _ask(
-        self, contact: Contact, method: str, params: Sequence[Any], deadline: float, *, repeatable: bool
+        self,
+        contact: Contact,
+        method: str,
+        params: Sequence[Any],
+        deadline: float,
+        *,
+        repeatable: bool,
+        attempt_s: float,
     ) -> Any:
-        """Ask the leader, and repeat a request that certainly did nothing."""
+        """Ask the leader, and repeat a request that certainly did nothing. Without an answer in `attempt_s`,
+        look for the leader again, and wait twice as long: it may only be slow."""
         while True:
             link = None
             try:
-                async with asyncio.timeout_at(deadline):
+                async with asyncio.timeout_at(deadline) as limit:
                     link = await contact.link()
+                    limit.reschedule(min(deadline, contact.loop.time() + attempt_s))
                     if method.startswith("admin.") and not link.leads:  # that is for the leader only
                         return await link.call(method.removeprefix("admin."), tuple(params[0].values()))
                     return await link.call(method, params)
@@ -252,6 +267,9 @@ class Client(Store):
                 may_be_done = link is not None and not repeatable
                 if link is not None:
                     contact.leave(link)  # its machine may be dead
+                if repeatable and contact.loop.time() + _RETRY_S < deadline:
+                    attempt_s *= 2
+                    continue
                 text = f"no answer to {method} within {self._timeout_s:g} s"
                 raise (OutcomeUnknown if may_be_done else Unavailable)(text) from None
             except asyncio.CancelledError:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import re
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import aclosing
@@ -35,6 +36,26 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         running.start("--bootstrap")
         running.wait_voters(3)
         yield running
+
+
+async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
+    """Bug: a dead machine closes no connection. They waited for it until `timeout_s`, and then failed."""
+    leader = cluster.leader()
+    watcher, reader, writer = (
+        neumann.connect(cluster.contact, timeout_s=20, **cluster.access) for _ in "wrw"
+    )
+    async with watcher, reader, writer:
+        since = await writer.put("silent", "before", 1)
+        leader.process.send(signal.SIGSTOP)
+        try:
+            async with aclosing(watcher.watch("silent", since=since)) as changes:
+                change, row, _ = await asyncio.gather(
+                    anext(changes), reader.get("silent", "before"), writer.put("silent", "after", 2)
+                )
+        finally:
+            leader.process.send(signal.SIGCONT)
+    assert (change.key, row.value) == ("after", 1)
+    cluster.wait_serving()
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: f"{block.section} {block.line}")
