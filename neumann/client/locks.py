@@ -26,6 +26,7 @@ from neumann.errors import (
     OutcomeUnknown,
     Unavailable,
 )
+from neumann.format.command import is_number
 
 TABLE = "locks"
 TTL_S_MIN = 1.0
@@ -46,8 +47,10 @@ class Held(NamedTuple):
 @asynccontextmanager
 async def hold(store: Rows, name: str, ttl: float) -> AsyncIterator[Held]:
     """See Store.lock."""
-    if not ttl >= TTL_S_MIN:
-        raise BadInput(f"a lock can't have {ttl} s", remedy=f"from {TTL_S_MIN:g} s on")
+    if not is_number(ttl) or not ttl >= TTL_S_MIN:
+        raise BadInput(
+            f"a lock can't have {ttl!r} s", remedy=f"give a number of seconds, from {TTL_S_MIN:g} on"
+        )
     held, begun_s = await _take(store, name, ttl)
     holder = asyncio.current_task()
     assert holder is not None

@@ -128,11 +128,17 @@ def check_expiry(feature_level: int) -> None:
         )
 
 
+def is_number(value: object) -> bool:
+    """Whether it is an int or a float. True and False are not."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
 def expiry_record(table: str, key: str, seconds: float, revision: int = 0) -> Operation:
     """The operation that lets a row expire; it goes to the end of a batch. `revision` 0: the row is written
     by the same batch. BadInput for a time that can't be."""
-    if not 0 < seconds <= EXPIRES_S_MAX:
-        raise BadInput(f"a row can't expire in {seconds} s", remedy=f"above 0, and up to {EXPIRES_S_MAX}")
+    if not is_number(seconds) or not 0 < seconds <= EXPIRES_S_MAX:
+        remedy = f"give a number of seconds above 0, and up to {EXPIRES_S_MAX}"
+        raise BadInput(f"a row can't expire in {seconds!r} s", remedy=remedy)
     record = {"table": table, "key": key, "revision": revision, "seconds": seconds}
     name = hashlib.sha256(row_key(table, key).encode(errors="surrogatepass")).hexdigest()[:32]
     return PUT, EXPIRY_TABLE, name, None, pack_value(record)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -219,3 +220,13 @@ async def test_a_pause_of_writes_only_delays(tmp_path: Path, clock: Clock) -> No
         clock.passed_s = 101
         await db.node.resume_writes(10)
         await gone(db, "k")
+
+
+@pytest.mark.parametrize("seconds", ["10", True, timedelta(seconds=10), float("nan"), None])
+async def test_a_time_that_is_no_number_is_refused(tmp_path, seconds):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(BadInput, match="number of seconds"):
+            async with db.lock("job", ttl=seconds):
+                pass
+        with pytest.raises(BadInput, match="number of seconds"):
+            await db.batch([Extend("t", "k", if_revision=1, expires_in=seconds)])
