@@ -13,7 +13,7 @@ const utc = (moment) => new Date(moment).toISOString().replace(/\.\d+/, "");
 const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 
 let token = sessionStorage.getItem("neumann-token") ?? "";
-let now = Date.now(), status = {}, backups = null, backupsAsked = -BACKUPS_EVERY_MS, chosen = null;
+let now = Date.now(), status = {}, backups = null, backupsDue = 0, chosen = null;
 
 function lasting(time) {
   const [size, unit] = UNITS.find(([size]) => time >= size) ?? UNITS.at(-1);
@@ -277,20 +277,27 @@ const UNPROTECTED = 'Nothing is archived. One line in the configuration of every
   + '[backup] protect = "s3://backups/neumann", or a directory, or host:path.';
 const UNNAMED = "To see here what can be restored, set [backup] repo to the place of the archive.";
 
+// A large or distant repository takes long, so nothing waits for this. The next question comes that much later.
 async function askBackups() {
-  backupsAsked = performance.now();
+  const begun = performance.now();
+  backupsDue = Infinity;
   let missing = "";
   try {
     backups = await ask("/admin/backups");
     if (backups.repo) list();
     else [backups, missing] = [null, UNNAMED];
   } catch (error) {
-    if (error.status === 401 || !error.status) throw error;
+    if (error.status === 401 || !error.status) {
+      backupsDue = 0; // the next tick meets the same error, and shows it
+      return;
+    }
     backups = null;
     missing = error.message;
   }
-  put(at("missing"), status.archive.on ? missing : "");
+  backupsDue = Math.min(backupsDue, begun + Math.max(BACKUPS_EVERY_MS, 5 * (performance.now() - begun)));
+  put(at("missing"), status.archive?.on ? missing : "");
   at("history").hidden = !backups?.lines.length;
+  if (backups) draw();
 }
 
 function showReach() {
@@ -319,7 +326,7 @@ async function refresh() {
   const gets = [...numbers.matchAll(/^neumann_get_seconds_count\{.*\} (.+)$/gm)];
   writes.show(status.commit_index, status.timeline);
   reads.show(gets.reduce((sum, [, number]) => sum + Number(number), 0), started);
-  if (performance.now() - backupsAsked >= BACKUPS_EVERY_MS) await askBackups();
+  if (performance.now() >= backupsDue) askBackups();
   showReach();
   if (backups) draw();
 }
@@ -350,7 +357,7 @@ async function order(button, path, body, say) {
   put(at("done"), "working ...");
   try {
     put(at("done"), say(await ask(path, body)));
-    backupsAsked = -BACKUPS_EVERY_MS;
+    backupsDue = 0;
   } catch (error) {
     put(at("done"), error.message);
   }

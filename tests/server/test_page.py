@@ -64,6 +64,15 @@ def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
     browser.wait("verdict.innerText == 'SAFE'")
 
 
+def test_it_is_fresh_while_the_repository_is_read(browser, tmp_path, monkeypatch):
+    """Bug: the whole page stood still until a large or distant repository had answered."""
+    monkeypatch.setenv("NEUMANN_SSH", "sh -c 'cat >/dev/null; exit' --")  # it never answers
+    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": "slow:/backups"}}) as slow:
+        slow.start("--bootstrap")
+        browser.open(slow["n1"].admin_url)
+        assert browser.wait("writes.innerText != '-'"), "a rate needs two samples"
+
+
 def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     member = cluster.members[0]
     show(browser, member.admin_url)
