@@ -54,6 +54,8 @@ class Protection:
         self._clock = node.env.clock
         self._tasks: list[asyncio.Task[None]] = []
         self._in_a_row: dict[str, int] = {}
+        self._verified: dict[tuple[str, str], int] = {}
+        """When this process began its last good backup, in elapsed time, by place and timeline."""
 
     def start(self) -> None:
         """Begin."""
@@ -147,8 +149,8 @@ class Protection:
 
     async def _look(self, place: str, every_s: float) -> float:
         """Do what is due; returns the time until the next look. The place itself says when the last good
-        backup was made: another node may have led then. One of the future, from a wrong clock, does not
-        count."""
+        backup was made: another node may have led then. With a wrong clock that time may never look right. So
+        a backup that this process made counts by elapsed time too."""
         listed = await self._run("backup-list", "--format", "json", "--repo", place, is_idle=True)
         if listed is None:
             return _POLL_S
@@ -156,9 +158,13 @@ class Protection:
             return self._failed("backup-list", listed.error, _BACKUP_PAUSE_S_MAX)
         self._works("backup-list")
         newest_ns = self._take(json.loads(listed.output))
-        age_s = (self._clock.wall_ns() - newest_ns) / 1e9
-        if 0 <= age_s < every_s:
+        ages_ns, line = [self._clock.wall_ns() - newest_ns], (place, self._timeline())
+        if newest_ns and line in self._verified:
+            ages_ns.append(self._clock.elapsed_ns() - self._verified[line])
+        age_s = min((age_ns / 1e9 for age_ns in ages_ns if age_ns >= 0), default=every_s)
+        if age_s < every_s:
             return min(every_s - age_s, _LOOK_S)
+        begun_ns = self._clock.elapsed_ns()
         for verb, *words in _BACKUP:
             end = await self._run(verb, *words, "--repo", place, is_idle=True)
             if end is None:
@@ -167,7 +173,13 @@ class Protection:
                 return self._failed(verb, end.error, _BACKUP_PAUSE_S_MAX)
             self._works(verb)
             _log.info("%s: %s", verb, end.output)
+            if verb == "backup-verify":
+                self._verified = {line: begun_ns}
         return _POLL_S
+
+    def _timeline(self) -> str:
+        replica = self._node.replica
+        return str(replica.identity.timeline) if replica is not None else ""
 
     def _take(self, listed: dict[str, Any]) -> int:
         """Remember what the place has; returns the time of the newest backup that counts, or 0.
@@ -181,9 +193,7 @@ class Protection:
             (parse_time(check["ended"]), check["kind"]) for check in listed["checks"] if not check["error"]
         ]
         seen.proven_ns, seen.proven_by = max(good, default=(0, ""))
-        replica = self._node.replica
-        own = str(replica.identity.timeline) if replica is not None else ""
-        counting = [one for one in backups if one["verified"] and one["timeline"] == own]
+        counting = [one for one in backups if one["verified"] and one["timeline"] == self._timeline()]
         return max((parse_time(one["time"]) for one in counting), default=0)
 
     # --- failures --------------------------------------------------------------------------------

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import sys
+import time
 from pathlib import Path
 from random import Random
 
@@ -59,6 +61,24 @@ def test_a_running_node_is_protected_by_a_reload_and_archives_its_tail_before_it
         # loss of a majority, nothing that was written since could be restored.
         cluster.start("--bootstrap")
         cluster.wait_for(lambda _: len(verified(node)) == 2, "a backup of the new timeline")
+
+
+def test_a_backup_of_the_future_leads_to_one_more(tmp_path):
+    """Bug: after a clock had been ahead, the leader made one backup after the other until that time came."""
+    ahead = (
+        "import time; now = time.time_ns; time.time_ns = lambda: now() + 86_400 * 10**9;"
+        "from neumann.cli.server import main; main()"
+    )
+    with Cluster(tmp_path / "c", ids=["n1"], sections={"backup": {"protect": f"{tmp_path}/b"}}) as cluster:
+        node = cluster["n1"]
+        cluster.start("--bootstrap", launcher=(sys.executable, "-c", ahead))
+        cluster.wait_for(lambda _: " expire: " in node.log.read_text(), "the first backup")
+        node.stop()
+        begun_s = time.monotonic()
+        cluster.start()
+        cluster.wait_for(lambda _: node.log.read_text().count(" expire: ") > 1, "the second backup")
+        time.sleep(1.5 * (time.monotonic() - begun_s))  # on this machine, that is time for a third one
+        assert node.log.read_text().count(" expire: ") == 2
 
 
 @pytest.mark.parametrize("kind", ["store", pytest.param("host", marks=pytest.mark.slow)])
