@@ -8,7 +8,8 @@ import socket
 from collections.abc import Iterator
 
 # They lie below Linux's ephemeral range (32768..), so no outgoing connection takes a port that was returned
-# and is not bound yet. The start differs from process to process, so that parallel workers don't collide.
+# and is not bound yet. Each worker of pytest has a share of its own, and the start differs from process to
+# process.
 PORT_FIRST, PORT_LAST = 12_000, 32_000
 
 
@@ -22,8 +23,10 @@ def _is_free(port: int) -> bool:
     return True
 
 
-_start = os.getpid() * 127 % (PORT_LAST - PORT_FIRST)
-_candidates: Iterator[int] = itertools.islice(itertools.cycle(range(PORT_FIRST, PORT_LAST)), _start, None)
+_worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_share = range(PORT_FIRST + _worker, PORT_LAST, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+_start = os.getpid() * 127 % len(_share)
+_candidates: Iterator[int] = itertools.islice(itertools.cycle(_share), _start, None)
 
 
 def free_ports(count: int) -> list[int]:
