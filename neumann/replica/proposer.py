@@ -36,7 +36,6 @@ be smaller, and a frame costs the same at any size: on two cores, throughput fel
 doubled."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
-_CLOCK_AHEAD_MAX_NS = 1_000_000_000
 _Slice = tuple[Sink, Sequence[int]]
 
 
