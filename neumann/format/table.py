@@ -20,7 +20,7 @@ length, with nil as the value of a tombstone. A block ends after the row that br
 
 A row's print is the low half of the CRC-32C of its address in UTF-8. A reader that looks for a row searches
 the prints of the one block that may hold it, and reads that block only if the print occurs there. For an
-absent row and a block of 250 others, that happens once in 130 times. (A Bloom filter as good as this is half
+absent row and a block of 250 others, that happens once in 230 times. (A Bloom filter as good as this is half
 as large, but is set bit by bit; prints make a merge only a sixteenth slower.)
 
 The name of a table is its digest: BLAKE2b-256 over the uncompressed contents of its blocks, in order. So
@@ -34,7 +34,8 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from functools import reduce
+from operator import iadd
 from typing import Any, Final, NamedTuple
 
 import lz4.block
@@ -56,6 +57,8 @@ PIECE_BYTES_MAX = 16 * 1024 * 1024
 _CRC_BYTES = 4
 _LENGTH_BYTES: Final = {0xDC: 3, 0xDD: 5}
 """By its first byte, how many bytes the length of a packed array takes, if not one."""
+_NO_SURROGATES = bytes.maketrans(bytes(range(0xD8, 0xE0)), bytes(range(0xE0, 0xE8)))
+"""UTF-16 would join two prints with such bytes. So a few different prints look alike, which costs a read."""
 _BLOCK = struct.Struct("<III")
 _FOOTER = struct.Struct("<IIQQQ32s28sI8s")
 FOOTER_BYTES = _FOOTER.size
@@ -78,6 +81,10 @@ class Columns(NamedTuple):
         """The version of the row at that place."""
         return self.values[place], self.revisions[place], self.times[place]
 
+    def count_tombstones(self) -> int:
+        """How many rows are deleted. `all` is the quick way to see that none is."""
+        return 0 if all(self.values) else self.values.count(None)
+
     def cut(self, start: int, stop: int) -> Columns:
         """The rows start to stop-1."""
         return Columns(
@@ -90,9 +97,7 @@ NO_ROWS = Columns((), (), (), ())
 
 def concatenate(parts: Sequence[Columns]) -> Columns:
     """Runs of rows, joined in this order."""
-    keys, values, revisions, times = zip(*parts, strict=True)
-    joined = chain.from_iterable
-    return Columns(list(joined(keys)), list(joined(values)), list(joined(revisions)), list(joined(times)))
+    return Columns(*[reduce(iadd, column, []) for column in zip(*parts, strict=True)])
 
 
 class Index(NamedTuple):
@@ -142,9 +147,7 @@ class Footer(NamedTuple):
 def encode_content(rows: Columns) -> bytes:
     """A block's content, uncompressed. The digest covers this."""
     assert rows.keys and len(rows.keys) == len(rows.values)
-    packed: bytes = msgpack.packb(
-        (list(rows.keys), list(rows.values), list(rows.revisions), list(rows.times)), use_bin_type=True
-    )
+    packed: bytes = msgpack.packb([tuple(column) for column in rows], use_bin_type=True)
     return packed
 
 
@@ -166,7 +169,7 @@ def decode_content(block: bytes, where: str) -> bytes:
     if raw_bytes > PIECE_BYTES_MAX:
         raise Corrupt(f"{where}: the block claims {raw_bytes} bytes, and none is so large")
     try:
-        content: bytes = lz4.block.decompress(block[_BLOCK.size :], uncompressed_size=raw_bytes)
+        content: bytes = lz4.block.decompress(memoryview(block)[_BLOCK.size :], uncompressed_size=raw_bytes)
     except (lz4.block.LZ4BlockError, ValueError) as error:
         raise Corrupt(f"{where}: the block can't be decompressed: {error}") from error
     return content
@@ -223,9 +226,16 @@ def _element(content: bytes, start: int, end: int, length: bytes, place: int) ->
     return unpacker.unpack()
 
 
-def print_of(address: str) -> bytes:
-    """One row's print."""
-    return (crc32c(address.encode()) & 0xFFFF).to_bytes(PRINT_BYTES, "little")
+def print_of(address: str) -> str:
+    """One row's print, as a character of `searchable`."""
+    crc = crc32c(address.encode())
+    return chr(_NO_SURROGATES[crc & 0xFF] | _NO_SURROGATES[crc >> 8 & 0xFF] << 8)
+
+
+def searchable(prints: bytes) -> str:
+    """Prints as a reader keeps them: one character each. Python finds a character several times as fast as
+    two bytes, and never across two prints."""
+    return prints.translate(_NO_SURROGATES).decode("utf-16-le")
 
 
 def prints_of(addresses: Iterable[str]) -> bytes:
@@ -302,5 +312,5 @@ def content_bytes(rows: Columns) -> bytes:
     The digest, BLAKE2b-256, identifies the state and not its files: tables, times and tombstones do not
     matter.
     """
-    pack = msgpack.Packer(use_bin_type=True).pack
-    return b"".join(map(pack, zip(rows.keys, rows.values, rows.revisions, strict=True)))
+    packed: bytes = msgpack.packb(list(zip(rows.keys, rows.values, rows.revisions, strict=True)))
+    return packed[_LENGTH_BYTES.get(packed[0], 1) :]

@@ -80,7 +80,7 @@ class Reader:
             sink.flush()
             return
         arrived_ns = self._clock.monotonic_ns()
-        found = [self._store.peek(row) for row in rows]
+        found = self._store.peek_all(rows)
         if COLD not in found:
             sink.got(ids, cast("list[Version | None]", found))
             sink.flush()
@@ -273,10 +273,9 @@ class Reader:
     # --- answers ---------------------------------------------------------------------------------
 
     def _serve(self, runs: Sequence[_Run]) -> None:
-        peek = self._store.peek
         touched: dict[Sink, None] = {}
         for run in runs:
-            found = [peek(row) for row in run.rows]
+            found = self._store.peek_all(run.rows)
             if COLD in found:
                 self._serve_cold(run)
             else:

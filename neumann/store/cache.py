@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from neumann.env.mutex import Mutex
-from neumann.format.table import Columns, Version
+from neumann.format.table import PRINT_BYTES, Columns, Version
 
 _BLOCK_ROW_BYTES = 200
 """What a row of a decoded block costs CPython besides its bytes: four objects, and their slots."""
 _ROW_BYTES = 320
 """What a single row costs besides its bytes: five objects, and its slot in a dictionary."""
-_PRINTS_BYTES = 41
+_PRINTS_BYTES = 82
 """What the prints of a block cost besides their bytes: an object, and its slot."""
 
 BlockId = tuple[bytes, int]
@@ -36,12 +36,14 @@ class BlockCache:
         self.hits = 0
         self.misses = 0
         self._entries: OrderedDict[BlockId, tuple[Any, int]] = OrderedDict()
-        self._prints: deque[tuple[list[bytes | None], int, int, int]] = deque()
+        self._prints: deque[tuple[list[str | None], int, int, int]] = deque()
         self._prints_bytes = 0
         self._mutex = Mutex()
 
     def block(self, block: BlockId) -> Columns | bytes | None:
         """The rows of the block; or its content, if there was one lookup so far; None if it is not cached."""
+        if block not in self._entries:
+            return None
         with self._mutex:
             entry = self._entries.get(block)
             if entry is None:
@@ -61,11 +63,11 @@ class BlockCache:
         self.hits += 1
         self._put(block, rows, raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys))
 
-    def keep_prints(self, kept: list[bytes | None], first: int, prints: Sequence[bytes]) -> None:
+    def keep_prints(self, kept: list[str | None], first: int, prints: Sequence[str]) -> None:
         """Put the prints of some blocks into a table's own list, from the place `first` on, where a lookup
         finds them without a search. They get at most half of the room. What was read first makes room, and
         its places are None again."""
-        cost = sum(map(len, prints)) + _PRINTS_BYTES * len(prints)
+        cost = PRINT_BYTES * sum(map(len, prints)) + _PRINTS_BYTES * len(prints)
         with self._mutex:
             if cost > self.bytes_max // 2:
                 return
@@ -126,6 +128,10 @@ class RowCache:
             self.put(row, found, version)
         self.hits += 1
         return found
+
+    def young(self) -> Mapping[str, Version]:
+        """The rows that were read lately. Who finds one here adds to `hits`."""
+        return self._young
 
     def put(self, row: str, found: Version, version: int) -> None:
         """Keep a row. `version` is this cache's version from before the caller took the tables."""

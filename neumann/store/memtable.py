@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from operator import itemgetter
 
 from neumann.env.mutex import Mutex
 from neumann.format.command import decode_body
@@ -90,17 +91,17 @@ class FrozenMemtable:
 
 def sorted_columns(rows: Rows) -> Columns:
     """The rows of a dictionary, in the order of their addresses."""
-    if not rows:
-        return NO_ROWS
-    keys = sorted(rows)
-    values, revisions, times = zip(*map(rows.__getitem__, keys), strict=True)
-    return Columns(keys, values, revisions, times)
+    return _columns(rows, sorted(rows)) if rows else NO_ROWS
 
 
 def sorted_runs(rows: Rows) -> Iterator[Columns]:
     """The same in runs that fit into the processor's cache. That makes writing them a third faster."""
     keys = sorted(rows)
     for start in range(0, len(keys), _RUN_ROWS):
-        part = keys[start : start + _RUN_ROWS]
-        values, revisions, times = zip(*map(rows.__getitem__, part), strict=True)
-        yield Columns(part, values, revisions, times)
+        yield _columns(rows, keys[start : start + _RUN_ROWS])
+
+
+def _columns(rows: Rows, keys: list[str]) -> Columns:
+    """One tight loop for each step lets the processor fetch many rows from memory at once."""
+    versions = itemgetter(*keys)(rows) if len(keys) > 1 else [rows[keys[0]]]
+    return Columns(keys, *[tuple(map(itemgetter(field), versions)) for field in range(3)])

@@ -13,7 +13,7 @@ lane's thread that has taken it can read undisturbed while the loop goes on.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from neumann.env import Disk
@@ -96,6 +96,21 @@ class Store:
                 self._keep(row, peeked, version)
                 return peeked
         return None
+
+    def peek_all(self, rows: Sequence[str]) -> list[PeekResult]:
+        """HOT PATH. `peek` of each row. A row that was written or read lately costs no call."""
+        if self._places.frozen:
+            return [self.peek(row) for row in rows]
+        written, read = self._places.active.rows.get, self.rows.young().get
+        found: list[PeekResult] = []
+        hits = 0
+        for row in rows:
+            version = written(row)
+            if version is None and (version := read(row)) is not None:
+                hits += 1
+            found.append(version or self.peek(row))
+        self.rows.hits += hits
+        return found
 
     def get(self, row: str) -> Version | None:
         """The same as `peek`, but it reads the disk if necessary. Any thread may call it."""

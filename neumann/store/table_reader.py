@@ -14,6 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from enum import Enum
 from itertools import pairwise, repeat
+from operator import ge
 from typing import Final, Literal
 
 from neumann.env.doors import Openable, ReadableFile
@@ -26,7 +27,6 @@ from neumann.format.table import (
     FOOTER_BYTES,
     HEADER_BYTES,
     PIECE_BYTES_MAX,
-    PRINT_BYTES,
     Columns,
     Footer,
     Index,
@@ -75,9 +75,9 @@ class Table:
         self._bounds = (*self._first_keys, self._index.last_key + "\0")
         # The prints of each block, as far as they are in memory. The last place stands for what is behind all
         # rows, and as [-1] for what is before them.
-        self._prints: list[bytes | None] = [*repeat(None, len(self._first_keys)), b""]
+        self._prints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
-    def peek(self, key: str, mark: bytes) -> PeekResult:
+    def peek(self, key: str, mark: str) -> PeekResult:
         """The row, if memory is enough to tell. `mark` is its print: format.table.print_of(key)."""
         number = bisect_right(self._bounds, key) - 1
         prints = self._prints[number]
@@ -86,7 +86,7 @@ class Table:
         block = self._cache.block((self._digest, number))
         return _find(block, key) if isinstance(block, Columns) else COLD
 
-    def get(self, key: str, mark: bytes) -> Version | None:
+    def get(self, key: str, mark: str) -> Version | None:
         """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached.
 
         HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
@@ -95,8 +95,7 @@ class Table:
         prints = self._prints[number]
         if prints is None:
             prints = self._load_prints(number)
-        match = prints.find(mark)  # also across two prints: that is rare, and only costs a read
-        if match < 0:
+        if mark not in prints:
             return None
         block = self._cache.block((self._digest, number))
         if isinstance(block, Columns):
@@ -104,7 +103,7 @@ class Table:
         if block is None:
             block = self._content(self._stored(number, number + 1), number)
             self._cache.put_content((self._digest, number), block)
-            found = table_format.find_version(block, match // PRINT_BYTES, key)
+            found = table_format.find_version(block, prints.index(mark), key)
             return _find(self._rows(block, number), key) if found is None else found
         rows = self._rows(block, number)
         self._cache.put_rows((self._digest, number), rows, len(block))
@@ -160,11 +159,11 @@ class Table:
             content, block = self._decode(self._stored(number, number + 1), number)
             digest.update(content)
             keys = block.keys
-            if keys[0] != first_key or keys[0] <= before or any(map(str.__ge__, keys, keys[1:])):
+            if keys[0] != first_key or keys[0] <= before or any(map(ge, keys, keys[1:])):
                 raise Corrupt(f"{where}: the rows are out of order")
             before = keys[-1]
             rows += len(keys)
-            tombstones += block.values.count(None)
+            tombstones += block.count_tombstones()
             raw_bytes += len(content)
             prints.append(table_format.prints_of(keys))
             if rows != self._index.row_ends[number]:
@@ -195,12 +194,12 @@ class Table:
             where = f"{self.path}, offset {self._index.filter_place(number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
-    def _load_prints(self, number: int) -> bytes:
+    def _load_prints(self, number: int) -> str:
         """Read the filter that covers block `number`, and return the prints of this block."""
         first = number - number % FILTER_BLOCKS
-        prints = self._read_filter(number // FILTER_BLOCKS)
+        prints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
         before = self._index.rows_before(first)
-        ends = [(rows - before) * PRINT_BYTES for rows in self._index.row_ends[first : first + FILTER_BLOCKS]]
+        ends = [rows - before for rows in self._index.row_ends[first : first + FILTER_BLOCKS]]
         parts = [prints[start:end] for start, end in pairwise((0, *ends))]
         self._cache.keep_prints(self._prints, first, parts)
         return parts[number - first]

@@ -102,7 +102,7 @@ class TableWriter:
         self._digest.update(content)
         self._raw_bytes += len(content)
         self._rows += len(rows.keys)
-        self._tombstones += rows.values.count(None)
+        self._tombstones += rows.count_tombstones()
         self._first_keys.append(rows.keys[0])
         self._last_key = rows.keys[-1]
         self._append(table_format.encode_block(content))

@@ -134,3 +134,9 @@ def test_no_index_under_a_good_checksum(content: bytes) -> None:
         assert WHERE in error.message
     else:
         assert {*map(type, found.first_keys)} == {str}, "an index all the same"
+
+
+def test_each_print_is_one_character_at_the_place_of_its_row():
+    """So many rows have nearly every print, and pairs that UTF-16 would join."""
+    rows = [f"t\0{number}" for number in range(200_000)]
+    assert list(table.searchable(table.prints_of(rows))) == list(map(table.print_of, rows))

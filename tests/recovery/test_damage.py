@@ -28,7 +28,7 @@ from neumann.errors import (
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
-from neumann.format.table import print_of
+from neumann.format.table import prints_of
 from neumann.recovery.catalog import Catalog, check_log
 from neumann.recovery.plan import Plan, Request, plan_restore
 from neumann.recovery.restore import restore
@@ -320,7 +320,7 @@ class CopiesRot(RealDisk):
     [
         lambda _: 3,
         lambda data: data.index(b"rotten"),
-        lambda data: data.rindex(print_of(row_key("t", "rotten"))),
+        lambda data: data.rindex(prints_of([row_key("t", "rotten")])),
         lambda data: len(data) - 20,
     ],
     ids=["magic", "row", "filter", "footer"],

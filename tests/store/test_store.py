@@ -34,6 +34,8 @@ def check_reads(store: Store, view: View, model: Rows, rng: random.Random) -> No
         assert store.peek(row) in (expected, COLD)
         assert store.get(row) == view.get(row) == expected
         assert store.peek(row) == expected, "what was read is cached"
+    every = [*model, "t\0none"]
+    assert store.peek_all(every) == [store.peek(row) for row in every]
     assert view.scan() == live(model)
     bounds = ["", *rng.choices([*model, "a", "t\0", "zz"], k=3)]
     for start in bounds:
