@@ -6,9 +6,13 @@ import gc
 
 from neumann.cli import extras
 
+_YOUNG_OBJECTS_MAX = 100_000
+"""Imports make that many objects, and no garbage. By default Python would search them a hundred times."""
+
 
 def main() -> None:
     """The program."""
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
     with extras.needed("neumann-admin", "cli"):
         from neumann.cli import verbs
     try:

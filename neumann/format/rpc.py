@@ -10,6 +10,7 @@ Messages follow each other without a separator. The size limit applies before an
 from __future__ import annotations
 
 import reprlib
+from collections.abc import Sequence
 from typing import Any
 
 import msgpack
@@ -19,6 +20,7 @@ from neumann.format import limits
 
 REQUEST, ANSWER, NOTIFICATION = 0, 1, 2
 PROTOCOL_VERSION = 1
+_KEPT_BYTES_MAX = 1024 * 1024
 
 
 def new_unpacker() -> msgpack.Unpacker:
@@ -28,7 +30,7 @@ def new_unpacker() -> msgpack.Unpacker:
         raw=False,
         strict_map_key=False,
         max_buffer_size=limits.RPC_MESSAGE_BYTES_MAX,
-        read_size=1024 * 1024,
+        read_size=4096,  # it grows when needed; each connection goes through all of its buffer
     )
 
 
@@ -46,6 +48,22 @@ def pack_small(message: object) -> bytes:
     packing, and a shared one keeps the memory of its largest message."""
     packed: bytes = _pack_small(message)
     return packed
+
+
+class RunPacker:
+    """Packs many messages in one call, for one thread. Making a packer costs more than packing an answer, so
+    this keeps one, until a large run has blown up its memory."""
+
+    def __init__(self) -> None:
+        self._pack = msgpack.Packer().pack
+
+    def pack(self, messages: Sequence[object]) -> bytes:
+        """The messages, one behind the other."""
+        packed: bytes = self._pack(messages)
+        if len(packed) > _KEPT_BYTES_MAX:
+            self._pack = msgpack.Packer().pack
+        count = len(messages)  # MessagePack writes the length of an array in 1, 3 or 5 bytes
+        return packed[1 if count < 16 else 3 if count < 65_536 else 5 :]
 
 
 def bin_header(size: int) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import lru_cache
 
 NS_PER_S = 1_000_000_000
 
@@ -13,5 +14,11 @@ def time_text(time_ns: int, digits: int = 9) -> str:
     """
     assert time_ns >= 0 and digits in (0, 3, 6, 9)
     seconds, rest = divmod(time_ns, NS_PER_S)
-    text = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+    days, second = divmod(seconds, 86_400)
+    text = f"{_day_text(days)}T{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}"
     return f"{text}.{rest:09d}"[: len(text) + (digits and digits + 1)] + "Z"
+
+
+@lru_cache(1024)  # each row over HTTP has a time, and strftime is slow
+def _day_text(days: int) -> str:
+    return datetime.fromtimestamp(days * 86_400, UTC).strftime("%Y-%m-%d")

@@ -201,7 +201,7 @@ class Node:
     def submit_writes(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """The hot way of writes. Each id is answered through the sink. A node that does not lead forwards
         them."""
-        replica = self.replica
+        replica = self.host.replica
         if replica is not None and replica.raft.role == "leader":
             replica.proposer.submit(sink, ids, commands)
         else:

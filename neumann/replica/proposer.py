@@ -81,7 +81,8 @@ class Proposer:
             return
         self._unanswered_bytes += cost
         self._queue.append((sink, ids, commands))
-        self._schedule()
+        if not self._flush_scheduled:
+            self._schedule()
 
     def submit_special(self, entry: Special) -> asyncio.Future[int]:
         """Queue a special entry. The future returns its index when it is applied."""
@@ -231,7 +232,7 @@ class Proposer:
         check, own, queue = command_format.check, self._own, self._queue
         while queue and size < _FRAME_BYTES_AIM and len(entries) < _FRAME_ENTRIES_AIM:
             sink, ids, raws = queue[0]
-            run_bytes = sum(map(len, raws))
+            run_bytes = len(raws[0]) if len(raws) == 1 else sum(map(len, raws))
             too_many = len(entries) + len(raws) > limits.FRAME_ENTRIES_MAX
             if too_many or size + run_bytes > _FRAME_BYTES_MAX:
                 if entries:
@@ -328,4 +329,6 @@ class PendingFrame:
 
 def _cost(commands: Sequence[bytes]) -> int:
     """Approximate memory of unanswered commands, in bytes."""
+    if len(commands) == 1:
+        return len(commands[0]) + _COMMAND_BYTES
     return sum(map(len, commands)) + _COMMAND_BYTES * len(commands)

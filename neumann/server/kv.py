@@ -118,10 +118,8 @@ class KvRoutes:
         headers = self._index_header(revision)
         headers["ETag"] = f'"{revision}"'
         headers["X-Neumann-Time"] = time_text(time_ns)
-        known = {
-            tag.strip().removeprefix("W/") for tag in request.headers.get("If-None-Match", "").split(",")
-        }
-        if known & {headers["ETag"], "*"}:
+        known = request.headers.get("If-None-Match")
+        if known and {tag.strip().removeprefix("W/") for tag in known.split(",")} & {headers["ETag"], "*"}:
             return Answer(status=304, headers=headers)
         return answer(values.to_json(packed), headers=headers)
 

@@ -70,6 +70,18 @@ class QuickServer:
         self.limits = limits
         self.general = general
         self.living: set[QuickConnection] = set()
+        self._common_lines = _lines(dispatch.common_headers)
+
+    def serialize(self, answer: Answer) -> bytes:
+        """The bytes that aiohttp would send."""
+        common = self.dispatch.common_headers
+        if common.keys().isdisjoint(answer.headers):
+            lines = self._common_lines + _lines(answer.headers)
+        else:
+            lines = _lines(common | answer.headers)
+        length = "" if answer.status == _NOT_MODIFIED else f"Content-Length: {len(answer.body)}\r\n"
+        end = _last_lines(self.dispatch.now_s())
+        return f"HTTP/1.1 {_STATUSES[answer.status]}\r\n{lines}{length}{end}".encode() + answer.body
 
     def accept(self) -> asyncio.BaseProtocol:
         """The protocol of a new connection."""
@@ -132,7 +144,7 @@ class QuickConnection(asyncio.Protocol):
             self._hand_over(data + self._later)
             return
         if self.transport is not None:
-            self.transport.write(_serialize(answer, dispatch.common_headers, dispatch.now_s()))
+            self.transport.write(self._server.serialize(answer))
         if self._unread is not None:
             await self._unread
         self.task = None
@@ -196,17 +208,10 @@ class QuickConnection(asyncio.Protocol):
         transport.resume_reading()
 
 
-def _serialize(answer: Answer, common: dict[str, str], now_s: int) -> bytes:
-    """The bytes that aiohttp would send."""
-    headers = common | answer.headers
-    if answer.status != _NOT_MODIFIED:
-        headers["Content-Length"] = str(len(answer.body))
-    headers["Date"] = _date(now_s)
-    headers["Server"] = SERVER_SOFTWARE
-    lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
-    return f"HTTP/1.1 {_STATUSES[answer.status]}\r\n{lines}\r\n".encode() + answer.body
+def _lines(headers: dict[str, str]) -> str:
+    return "\r\n".join(map(": ".join, headers.items())) + "\r\n"
 
 
 @lru_cache(1)
-def _date(now_s: int) -> str:
-    return formatdate(now_s, usegmt=True)
+def _last_lines(now_s: int) -> str:
+    return _lines({"Date": formatdate(now_s, usegmt=True), "Server": SERVER_SOFTWARE}) + "\r\n"

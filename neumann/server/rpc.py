@@ -31,7 +31,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format import limits, rpc
-from neumann.format.command import row_key, with_session
+from neumann.format.command import SEPARATOR, with_session
 from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.node.lines import BESIDE
 from neumann.node.node import Node
@@ -72,6 +72,7 @@ class RpcServer:
         self.access = access or Access()
         self.connections: dict[_Connection, None] = {}
         self.is_closed = False
+        self.packer = rpc.RunPacker()
         self._listener = Listener(
             lambda: _Connection(self), self.access.tls, node.config.limits.connections_max
         )
@@ -216,9 +217,14 @@ class _Connection(asyncio.Protocol):
                         commands.append(params[0])
                     elif method == "write" and len(params) == 3 and type(params[0]) is bytes:
                         self._write_in_session(write_ids, commands, call_id, *params)
-                    elif method == "get" and len(params) == 3 and _is_plain_get(*params):
+                    elif (
+                        method == "get"
+                        and len(params) == 3
+                        and params[2] is False
+                        and type(params[0]) is type(params[1]) is str
+                    ):
                         get_ids.append(call_id)
-                        rows.append(row_key(params[0], params[1]))
+                        rows.append(f"{params[0]}{SEPARATOR}{params[1]}")
                     elif method == FORWARDED_WRITE:
                         self._node.submit_forwarded(self, call_id, params)
                     else:
@@ -286,7 +292,9 @@ class _Connection(asyncio.Protocol):
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         if outcomes is None:
-            self._answers += [(1, i, None, (index, 0)) for index, i in enumerate(ids, first_index)]
+            for call_id in ids:  # mostly there is one, and a comprehension would cost more than that
+                self._answers.append((1, call_id, None, (first_index, 0)))
+                first_index += 1
         else:
             pairs = zip(ids, outcomes, strict=True)
             self._answers += [(1, i, None, (index, o)) for index, (i, o) in enumerate(pairs, first_index)]
@@ -303,12 +311,8 @@ class _Connection(asyncio.Protocol):
 
     def flush(self) -> None:
         answers, self._answers = self._answers, []
-        if self._transport is None or not answers:
-            return
-        # MessagePack writes the length of an array in 1, 3 or 5 bytes.
-        count = len(answers)
-        cut = 1 if count < 16 else 3 if count < 65_536 else 5
-        self._transport.write(rpc.pack(answers)[cut:])
+        if self._transport is not None and answers:
+            self._transport.write(self._server.packer.pack(answers))
 
     # --- everything else -------------------------------------------------------------------------
 
@@ -359,10 +363,6 @@ class _Connection(asyncio.Protocol):
             case "get", _:
                 raise BadInput("the params of get are table and key, strings, and whether it may be stale")
         return await self._node.call(method, params)
-
-
-def _is_plain_get(table: object, key: object, stale: object) -> bool:
-    return type(table) is str and type(key) is str and stale is False
 
 
 def _hello(node: Node, version: int, cluster_id: object, timeline: object) -> dict[str, Any]:
