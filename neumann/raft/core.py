@@ -135,7 +135,7 @@ class Raft:
 
     @property
     def holds_frames(self) -> bool:
-        """Whether some members wait for frames until `send_held` (see RaftConfig)."""
+        """Whether some members wait for frames or a round until `send_held` (see RaftConfig)."""
         return self._leadership is not None and self._leadership.holds_frames
 
     @property

@@ -9,7 +9,7 @@
   tick or two later; while frames flow there is no such message.
 * With `config.holds_back`, a majority that has just committed something gets the next frames at once, and the
   other members get them with `send_held` or the next heartbeat. If one of the majority is slow, the others
-  answer before it and take its place.
+  answer before it and take its place. A round for reads spares the others too, if they lack nothing else.
 * No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
   call, so one message carries many frames and one round serves many reads.
 """
@@ -47,6 +47,8 @@ class Leadership:
         self._commit_due = self._commit_ticked = 0
         self._work = True
         self._last_majority: list[str] = []
+        self._answered_last: list[str] = []
+        self._spared: list[str] = []
         self._is_all_due = False
         self.holds_frames = False
         self.follow_configuration()
@@ -67,7 +69,7 @@ class Leadership:
             self.progress[node_id].configure(named)
         if self.transferring not in memberships.voters:
             self.transferring = ""
-        self._last_majority = []
+        self._last_majority, self._answered_last = [], []
         self._work = True
 
     def propose(self, frame: Frame) -> None:
@@ -219,7 +221,7 @@ class Leadership:
             self._state.send(next_leader, TimeoutNow(self._state.term))
 
     def send_held(self) -> None:
-        """Send the frames that were held back."""
+        """Send the frames and the round that were held back."""
         self._is_all_due = self._work = True
 
     def flush(self) -> None:
@@ -233,12 +235,17 @@ class Leadership:
             self._begin_round()
         is_all_due = starts_round or self._commit_due or self._is_all_due or self.transferring
         prompt = self._last_majority if not is_all_due else []
-        self.holds_frames = False
+        owed: list[str] = []
+        if self._is_all_due:
+            owed, self._spared = self._spared, []
+        self.holds_frames = bool(self._spared)
         for node_id, progress in self.progress.items():
             if prompt and node_id not in prompt and progress.mode is Mode.REPLICATE:
                 self.holds_frames |= progress.next_index <= self._state.log.last.index
             else:
-                self._serve(node_id, progress, starts_round)
+                self._serve(
+                    node_id, progress, node_id not in self._spared if starts_round else node_id in owed
+                )
         self._work, self._is_all_due, self._commit_due = False, False, 0
         if self.transferring and not self._timeout_sent:
             target = self.progress[self.transferring]
@@ -248,16 +255,27 @@ class Leadership:
 
     def _begin_round(self) -> None:
         self._round += 1
+        self._spared = [] if self._round_due else [one for one in self.progress if self._may_spare(one)]
         self._round_due = False
         if self.own_term_committed and self._reads.want_round():
             self._reads.begin(self._round, self._state.commit_index)
         self._confirm_reads()
+
+    def _may_spare(self, node_id: str) -> bool:
+        """Whether a round for reads can do without this member. One that lacks the commit index may have
+        reads of its own that wait for it."""
+        is_needed = not self._answered_last or node_id in self._answered_last
+        return not is_needed and self.progress[node_id].commit_sent == self._state.commit_index
 
     def _confirm_reads(self) -> None:
         confirmed = self._majority_of_rounds()
         if confirmed > self._round_confirmed:
             self._round_confirmed = confirmed
             self._state.outbox.reads += self._reads.confirm(confirmed)
+            if confirmed == self._round:
+                self._spared = []
+            if self._state.config.holds_back:
+                self._answered_last = [n for n, p in self.progress.items() if p.round_answered >= confirmed]
 
     def _majority_of_rounds(self) -> int:
         """The newest round that a majority has answered, this node included."""

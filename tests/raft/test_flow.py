@@ -150,6 +150,48 @@ def test_a_slow_member_gives_its_place_to_one_that_answers_before_it() -> None:
     _put(world, "c")
 
 
+def _read_by_b():
+    """A quiet cluster in which b has confirmed the last read before c."""
+    world = World(holds_back=True)
+    world.elect("a")
+    world.run(2 * HEARTBEAT_TICKS)
+    world.read("a")
+    world.change("a", lambda core: core.send_held())
+    for name in "baca":
+        _deliver_all(world, name)
+    assert len(world.nodes["a"].reads) == 1 and not world.packets
+    return world
+
+
+def test_a_round_for_reads_goes_to_the_majority_that_answered_the_last_one():
+    world = _read_by_b()
+    world.read("a")
+    for name in "ba":
+        _deliver_all(world, name)
+    world.change("a", lambda core: core.send_held())
+    assert len(world.nodes["a"].reads) == 2 and not world.packets
+
+
+def test_a_spared_member_confirms_the_read_if_the_other_is_silent():
+    world = _read_by_b()
+    world.read("a")
+    assert world["a"].holds_frames
+    world.change("a", lambda core: core.send_held())
+    for count in (2, 3):  # the second time it is asked at once
+        for name in "ca":
+            _deliver_all(world, name)
+        assert len(world.nodes["a"].reads) == count
+        world.read("a")
+
+
+def test_a_round_for_reads_brings_the_commit_index_to_every_member():
+    world = _read_by_b()
+    _put(world, "b")
+    world.read("a")
+    _deliver_all(world, "c")
+    assert world["c"].commit_index == world["a"].commit_index
+
+
 def test_held_frames_go_with_a_heartbeat() -> None:
     world = World(holds_back=True)
     world.elect("a")
