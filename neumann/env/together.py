@@ -1,12 +1,16 @@
 """Sends what one turn of the event loop has for a connection in few pieces.
 
 uvloop makes a system call of each write, and each may wake the other end. So only the first write goes at
-once, and those that come in the same millisecond follow together, at the end of the turn.
+once, and those that come right behind it follow together, at the end of the turn.
 """
 
 from __future__ import annotations
 
 import asyncio
+from time import monotonic
+
+_BEHIND_S = 0.0002
+"""Less than a round trip. So a client that waits for each answer finds each message sent at once."""
 
 
 class Together:
@@ -22,10 +26,9 @@ class Together:
 
     def write(self, data: bytes) -> None:
         """Send this behind all that was written before."""
-        now_s = self._loop.time()  # uvloop looks at the clock once a turn, and counts milliseconds
-        if now_s != self._wrote_s and not self._later:
-            self._wrote_s = now_s
+        if not self._later and monotonic() - self._wrote_s > _BEHIND_S:
             self._transport.write(data)
+            self._wrote_s = monotonic()
             return
         if not self._later:
             self._loop.call_soon(self._send_rest)

@@ -25,12 +25,18 @@ class Counting:
         self.transport.write(data)
 
 
-def test_the_writes_of_a_turn_leave_in_two_pieces() -> None:
+def test_the_writes_of_a_turn_leave_in_two_pieces(monkeypatch) -> None:
+    turns = [1.0]
+    monkeypatch.setattr("neumann.env.together.monotonic", lambda: sum(turns))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_write_in_turns())
+        runner.run(_write_in_turns(turns))
 
 
-async def _write_in_turns() -> None:
+async def _write_in_turns(turns) -> None:
+    async def next_turn():
+        turns.append(0.0005)  # a round trip
+        await asyncio.sleep(0)
+
     come: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -44,9 +50,9 @@ async def _write_in_turns() -> None:
         for turn in (b"a", b"b"):
             for number in range(50):
                 together.write(turn + b"%d" % number)
-            await asyncio.sleep(0.002)  # the next millisecond
+            await next_turn()
         together.write(b"last")
-        await asyncio.sleep(0.002)
+        await next_turn()
         together.write(b"first of a turn that the end cuts off")
         together.write(b"never")
         writer.close()
