@@ -138,7 +138,7 @@ def test_one_restore(tmp_path: Path) -> None:
     assert rows_in(cluster.disk, cluster.root) == cluster.rows_at(target)
     assert walk.in_order(RESTORE) == [], "missing, or not in this order"
     read = walk.files_read("cli", "recovery")
-    assert len(read) <= 29, read
+    assert len(read) <= 28, read
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from neumann import __version__
-from neumann.cli import extras, output
+from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.errors import BadInput, NeumannError, StorageFailed
 
@@ -145,8 +145,7 @@ class _Commands(Mapping[str, click.Command]):
         }
 
     def __getitem__(self, name: str) -> click.Command:
-        with extras.needed(PROGRAM, "cli"):
-            module = importlib.import_module(self._modules[name])
+        module = importlib.import_module(self._modules[name])
         made = [command for found in vars(module).values() if isinstance(found, list) for command in found]
         return next(c for c in made if isinstance(c, click.Command) and c.name == name)
 
