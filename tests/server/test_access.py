@@ -6,6 +6,7 @@ One real node in this process, with `tls = "require"`; certificates and tokens c
 from __future__ import annotations
 
 import asyncio
+import shutil
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -340,6 +341,32 @@ async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
         with pytest.raises(aiohttp.ClientError):
             await session.get(url)
     wire.writer.close()
+
+
+async def test_an_authority_is_replaced_step_by_step(closed, tmp_path):
+    """As docs/security.md has it. In between, the nodes of both authorities come in."""
+    old, new, both = tmp_path / "old", tmp_path / "new", tmp_path / "both.pem"
+    old.mkdir()
+    for name in ("ca.pem", "n2.pem", "n2.key"):
+        shutil.copy(closed.files / name, old)
+    run("cert-create", "--dir", str(new), "n1=127.0.0.1", "n2=127.0.0.1")
+    both.write_text((old / "ca.pem").read_text() + (new / "ca.pem").read_text())
+
+    async def calls(files):
+        wire = await hello(closed, client_context(str(both), f"{files}/n2.pem", f"{files}/n2.key"), None)
+        assert await wire.ask("status", []) is None
+        wire.writer.close()
+
+    for step, callers in (
+        ({"ca.pem": both}, (old, new)),
+        ({name: new / name for name in ("n1.pem", "n1.key")}, (old, new)),
+        ({"ca.pem": new / "ca.pem"}, (new,)),
+    ):
+        for name, source in step.items():
+            shutil.copy(source, closed.files / name)
+        read_again(closed)
+        for files in callers:
+            await calls(files)
 
 
 async def test_a_node_that_called_before_member_add_comes_in_after_it(closed):
