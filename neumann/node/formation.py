@@ -15,13 +15,13 @@ from neumann.config import Config
 from neumann.env import Env
 from neumann.errors import FormatTooNew, NeumannError, Unavailable
 from neumann.format import history as history_format
-from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Timeline
 from neumann.format.names import Paths
 from neumann.node import startup
 from neumann.node.startup import Answer, Data, DiskState, GivenUp
 from neumann.recovery import adopt, swap
+from neumann.recovery.replay import table_directories
 from neumann.replica.replica import Replica
 from neumann.snapshot import install
 
@@ -176,8 +176,10 @@ class Formation:
         the caller tries again."""
         assert leader.history is not None and leader.leader_address
         term = await self._announce(leader)
+        reuse: list[str] = []
         lies_here = on_disk.data is not None or on_disk.unreadable
-        reuse = await self._lane.run(self._set_data_aside) if lies_here else []
+        if lies_here or on_disk.given_up is not None:
+            reuse = await self._lane.run(lambda: self._tables_aside(on_disk))
         fetched = await self._fetch(leader, reuse)
         await self._lane.run(lambda: self._settle(fetched, term))
         log.info("joined %s as a learner behind %d", leader.leader, fetched.manifest.point.index)
@@ -219,13 +221,14 @@ class Formation:
             raise Unavailable(f"{leader.leader} gave a snapshot of another history than its own")
         return fetched
 
-    def _set_data_aside(self) -> list[str]:
-        """Set the old data aside. Returns the directories whose tables the new state may use again."""
-        aside_id = swap.set_aside(self._env.disk, self._paths, "join", self._env.clock.wall_ns())
-        old = f"{self._paths.aside}/{aside_id}"
-        snapshots = f"{old}/{names.RAFT}/{names.SNAPSHOTS}"
-        published = [f"{snapshots}/{name}" for name in self._env.disk.list(snapshots)]
-        return [f"{old}/{names.STORE}", *published]
+    def _tables_aside(self, on_disk: DiskState) -> list[str]:
+        """Set the old data aside, unless `rejoin` has. Returns the directories whose tables the new state may
+        use again: that saves time, and one of them may be the last good copy."""
+        if on_disk.given_up is not None:
+            aside_id = on_disk.given_up.id
+        else:
+            aside_id = swap.set_aside(self._env.disk, self._paths, "join", self._env.clock.wall_ns())
+        return table_directories(self._env.disk, Paths(f"{self._paths.aside}/{aside_id}"))
 
     def _settle(self, fetched: install.FetchedSnapshot, term: int) -> None:
         """Make the fetched snapshot this node's state. The vote record comes last."""

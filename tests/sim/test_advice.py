@@ -7,7 +7,7 @@ import pytest
 from tests.advice.simulated import DeadEnd
 
 
-@pytest.mark.parametrize("seed", [*range(5, 13), 20374, 30305])
+@pytest.mark.parametrize("seed", [*range(5, 13), 20374, 30305, 70484])
 def test_what_the_nodes_say_leads_out(seed: int) -> None:
     outcome = DeadEnd(seed).run()
     assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
