@@ -88,6 +88,10 @@ class RealDeadEnd:
         self.cluster.wait_for(
             lambda status: all(not m.get("lag_entries") for m in status["members"]), "all have everything"
         )
+        self.cluster.wait_for(  # the answer came when a majority had it
+            lambda _: all(any(m.data.glob(f"store/{snapshot}-*.manifest")) for m in self.cluster.members),
+            "all have the snapshot",
+        )
         has = dict.fromkeys(("n1", "n2", "n3"), max(self.written.values()))
         if self.random.random() < 0.5:
             early = self.random.choice([m for m in self.cluster.members if m is not self.cluster.leader()])
