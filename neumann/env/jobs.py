@@ -11,14 +11,13 @@ import asyncio
 import contextlib
 import errno
 import logging
-import os
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 import msgpack
 
-from neumann.env.priority import be_idle
+from neumann.env.priority import BE_IDLE
 from neumann.env.worker import LENGTH_BYTES
 from neumann.errors import StorageFailed
 from neumann.format.rpc import error_from_wire
@@ -100,13 +99,13 @@ class _Helper:
             await asyncio.sleep(_AGAIN_S)
 
     async def _start_once(self) -> asyncio.subprocess.Process:
+        lower = BE_IDLE if self._is_idle else f"import os; os.nice({_NICE}); "
         return await asyncio.create_subprocess_exec(
             sys.executable,
             "-P",  # ignores a directory `neumann` in the working directory
             "-c",
-            "from neumann.env.worker import main; main()",
+            f"{lower}from neumann.env.worker import main; main()",
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=1 << 24,
-            preexec_fn=be_idle if self._is_idle else lambda: os.nice(_NICE) and None,
         )

@@ -1,21 +1,39 @@
-"""Work that nobody waits for takes only the time that no other process wants."""
+"""Long work that nobody waits for takes only the time that no other process wants.
+
+A process lowers its own priority. Its parent must not do that between fork and exec: the event loop waits for
+the exec, and on a busy machine an idle child takes longer than an election timeout for it.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import threading
+import time
 
+BE_IDLE = f"from {__name__} import be_idle; be_idle(); "
+"""For the beginning of a `python -c`."""
+_FREE_CPU_S = 0.75
+"""Enough to start and to do a small job. An idle process on a busy machine would take minutes for that."""
 _AUTOGROUP = "/proc/self/autogroup"
 """Linux shares the processors among sessions first, where no control group does."""
 
 
 def be_idle() -> None:
-    """Give this process that priority.
+    """Give this process that priority as soon as it has had its free CPU time.
 
     A high nice value is not enough. The kernel lets such a process finish its few milliseconds before it runs
     a server that has just got a packet, and a write takes many packets.
     """
-    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    threading.Thread(target=_lower, name="priority", daemon=True).start()
+
+
+def _lower() -> None:
+    while (left_s := _FREE_CPU_S - time.process_time()) > 0:
+        time.sleep(max(left_s, 0.05))
     if os.getsid(0) == os.getpid():
         with contextlib.suppress(OSError), open(_AUTOGROUP, "w", encoding="ascii") as file:
             file.write("19")
+    for thread in threading.enumerate():
+        with contextlib.suppress(ProcessLookupError):  # it has just ended
+            os.sched_setscheduler(thread.native_id or 0, os.SCHED_IDLE, os.sched_param(0))

@@ -18,17 +18,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from neumann.env.priority import be_idle
+from neumann.env.priority import BE_IDLE
 from neumann.errors import NeumannError
 from neumann.format.rpc import error_from_wire
 
 _PACKAGE = str(Path(__file__).resolve().parents[2])
-_ADMIN = (
-    sys.executable,
-    "-P",  # ignores a directory `neumann` in the working directory
-    "-c",
-    f"import sys; sys.path.append({_PACKAGE!r}); from neumann.cli.admin import main; main()",
-)
 _LINE_BYTES_MAX = 1 << 26
 _SAID_BYTES = 4000
 _PARENT_DEATH_SIGNAL = 1
@@ -55,7 +49,13 @@ class ProgramEnd(NamedTuple):
 
 def admin_command(*words: str) -> str:
     """The shell command that runs a verb with this package, wherever a shell starts it."""
-    return shlex.join([*_ADMIN, *words])
+    return shlex.join([*_admin(), *words])
+
+
+def _admin(first: str = "") -> tuple[str, ...]:
+    """`first` is Python that runs before it. -P ignores a directory `neumann` in the working directory."""
+    code = f"import sys; sys.path.append({_PACKAGE!r}); {first}from neumann.cli.admin import main; main()"
+    return sys.executable, "-P", "-c", code
 
 
 class Programs:
@@ -91,14 +91,12 @@ class Programs:
         parent = os.getpid()
 
         def begin() -> None:
-            if is_idle:
-                be_idle()
             self._libc.prctl(_PARENT_DEATH_SIGNAL, signal.SIGKILL)
             if os.getppid() != parent:  # it died before that call
                 os._exit(1)
 
         return await asyncio.create_subprocess_exec(
-            *_ADMIN,
+            *_admin(BE_IDLE if is_idle else ""),
             *words,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
