@@ -13,7 +13,7 @@ from typing import Any
 
 from neumann.config import Config
 from neumann.env import Env
-from neumann.errors import FormatTooNew, NeumannError, Unavailable
+from neumann.errors import Corrupt, FormatTooNew, NeumannError, Unavailable
 from neumann.format import history as history_format
 from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Timeline
@@ -28,6 +28,10 @@ from neumann.snapshot import install
 log = logging.getLogger(__name__)
 
 _ASK_TIMEOUT_S = 1.0
+_DAMAGED_THERE = (
+    "to mend it from another node: neumann-admin verify-checksums on {leader}; "
+    "if no node has a good copy: docs/runbook.md, Go back to a moment, with --until latest"
+)
 _LAST_HEARD_S = 1.25  # a leader counts a member as up for a second after its last message
 _ANNOUNCE_TIMEOUT_S = 10.0
 
@@ -216,7 +220,9 @@ class Formation:
         except FormatTooNew:
             raise
         except (NeumannError, OSError) as error:
-            raise Unavailable(f"the snapshot of {leader.leader} could not be fetched: {error}") from error
+            text = f"the snapshot of {leader.leader} could not be fetched: {error}"
+            remedy = _DAMAGED_THERE.format(leader=leader.leader) if isinstance(error, Corrupt) else ""
+            raise Unavailable(text, remedy=remedy) from error
         if fetched.manifest.history != leader.history:
             raise Unavailable(f"{leader.leader} gave a snapshot of another history than its own")
         return fetched
