@@ -37,7 +37,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     """Put back what was set aside as ID, and set the current state aside. Stop the server first.
 
     If the node has gone on since a restore left that state, it becomes a new timeline, with this node as the
-    only voter. Stop the other nodes too: they join it.
+    only voter. Stop the other nodes too, and type rejoin on each.
     """
     disk, root = RealDisk(), call.data_dir(data_dir)
     found = swap.find_aside(disk, root, aside_id)

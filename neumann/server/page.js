@@ -309,7 +309,7 @@ function showReach() {
     until && `The archive has everything up to ${utc(ms(until))}.`,
     until && waiting && `If all disks were lost now, so would be the writes of the last ${lasting(age * 1000)}.`,
     made && `The last backup was made ${lasting(now - ms(made))} ago${verified ? "" : ", and none is verified yet"}.`,
-    verified && `The last verified one is ${lasting(now - ms(verified))} old.`,
+    verified && `The last good check was ${lasting(now - ms(verified))} ago.`,
   ];
   put(at("reach"), said.filter(Boolean).join(" "));
   put(at("trouble"), [trouble, error, ...(backups?.wrong ?? [])].filter(Boolean).join(". "));
