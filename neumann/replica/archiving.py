@@ -41,11 +41,14 @@ class LeaderArchiving:
         self._clock = context.env.clock
         self._task: asyncio.Task[None] | None = None
         self._breaking: asyncio.Task[None] | None = None
+        self._is_closed = False
         self._refusal: NeumannError | None = None
         self._judged_ns = -_GATE_INTERVAL_NS
 
     def update(self) -> None:
         """Start, wake or stop the archiver, after a change of the role or a new sealed segment."""
+        if self._is_closed:
+            return
         if self._context.leads and not self._is_left_out():
             if self._task is None or self._task.done():
                 self._task = asyncio.get_running_loop().create_task(self.archiver.run())
@@ -93,6 +96,7 @@ class LeaderArchiving:
 
     async def close(self) -> None:
         """Stop the archiver. This kills a running archive_command."""
+        self._is_closed = True
         tasks = [task for task in (self._task, self._breaking) if task is not None]
         for task in tasks:
             task.cancel()

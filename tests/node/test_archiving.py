@@ -251,3 +251,13 @@ async def test_a_damaged_segment_is_repaired_before_it_is_archived(tmp_path: Pat
     finally:
         held.unlink(missing_ok=True)
         await asyncio.gather(*(one.stop() for one in running))
+
+
+async def test_a_closed_archiver_stays_closed(tmp_path):
+    """Bug: a change while the node stopped began it again, and its command outlived the node."""
+    async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
+        await write_rows(node, range(3))
+        await node.replica.archiving.close()
+        before = asyncio.all_tasks()
+        node.replica.archiving.update()
+        assert asyncio.all_tasks() == before
