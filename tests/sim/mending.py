@@ -76,13 +76,13 @@ async def _is_whole(machine: Machine) -> bool:
         return False
     try:
         is_older = process.run(node.scrub)["running"]
-        said = process.run(lambda: node.scrub(begin=True))
+        said = first = process.run(lambda: node.scrub(begin=True))
         while said["running"]:
             await asyncio.sleep(_LOOK_S)
             if machine.node is not node:
                 return False
             said = process.run(node.scrub)
-        if is_older:
+        if is_older or said["begun"] != first["begun"]:  # an install cut it off
             return False
         not_read = {told.partition(": ")[0] for told in said["not_read"]}
         if not not_read.isdisjoint(machine.rotten):
