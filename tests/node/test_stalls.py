@@ -154,13 +154,13 @@ async def test_a_disk_that_stands_still(tmp_path: Path, caplog: pytest.LogCaptur
 async def test_an_apply_that_stands_still(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Bug: the row of a condition was not in memory, and its read never ended. The leader went on leading."""
     async with three_nodes(tmp_path) as (running, doors):
-        leader = _leader(running)
         for number in range(40):
-            assert await _written(leader, put(f"{number}"))
-        replica = leader.replica
-        assert replica is not None
-        store = replica.store
-        await until(lambda: store.peek(row_key("t", "0")) is COLD, "it is in a table")
+            while not await _written(running[0].node, put(f"{number}")):
+                await asyncio.sleep(0.01)
+        row = row_key("t", "0")
+        await until(lambda: all(one.node.replica.store.peek(row) is COLD for one in running), "in a table")
+        await until(lambda: any(leads(one.node) for one in running), "a leader")
+        leader = _leader(running)  # only now: a busy machine may have changed it
         doors[leader.config.node.id].reads.clear()
         assert not await _written(leader, encode_put("t", "0", pack_value(1), (ABSENT,)))
         await _another_leads(running, leader, caplog)

@@ -83,8 +83,10 @@ def test_the_page(site: Site) -> None:
     for number in range(20):
         site.put(f"k{number:02}", number)
     wait_backed_up(site)
+    if site.cluster.leader().id != "n1":  # as the page prints it; a busy machine may have changed that
+        site.cluster["n1"].must_admin("leader-transfer", "--to", "n1")
     site.put("berlin", 0)
-    site.cluster["n1"].must_admin("archive-flush")  # so that the leader names a file, whoever it is now
+    site.cluster["n1"].must_admin("archive-flush")  # so that the leader names a file
     for name in ORDER[:5]:
         site.section(name)
 
