@@ -50,6 +50,11 @@ def pack_small(message: object) -> bytes:
     return packed
 
 
+def answer_with(call_id: int, packed_result: bytes) -> bytes:
+    """The answer whose result is packed already."""
+    return pack_small((ANSWER, call_id, None, None))[:-1] + packed_result
+
+
 class RunPacker:
     """Packs many messages in one call, for one thread. Making a packer costs more than packing an answer, so
     this keeps one, until a large run has blown up its memory."""

@@ -14,7 +14,7 @@ from neumann.config import LimitsConfig
 from neumann.errors import BackPressure, BadInput, TimelineChanged
 from neumann.format.command import SEPARATOR
 from neumann.node.queries import LocalReads
-from neumann.replica.changes import Change, RecentChanges
+from neumann.replica.changes import Page, RecentChanges
 
 WAIT_S_MAX = 60.0
 
@@ -48,7 +48,7 @@ class Watching:
         self._calls = Places(limits.watchers_max, "watchers_max")
         self._reads = reads
 
-    async def answer(self, params: Sequence[Any]) -> list[Any]:
+    async def answer(self, params: Sequence[Any]) -> Page:
         """The RPC method `watch`: changes, and the index up to which these are all."""
         match params:
             case (
@@ -59,15 +59,14 @@ class Watching:
                 str() as timeline,
             ):
                 with self._calls.take():
-                    changes, through = await self.read(table, prefix, since, wait_s, timeline)
-                return [changes, through]
+                    return await self.read(table, prefix, since, wait_s, timeline)
         raise BadInput(
             "the params of watch are table, prefix, since or nil, seconds, and timeline or an empty text"
         )
 
     async def read(
         self, table: str, prefix: str, since: int | None, wait_s: float, timeline: str = ""
-    ) -> tuple[Sequence[Change], int]:
+    ) -> Page:
         """The changes behind index `since`, and the index up to which these are all; wait up to `wait_s` for
         one. There may be none before that, if there is much to look through: ask again from that index.
 
@@ -82,13 +81,13 @@ class Watching:
         timeline = timeline or str(replica.identity.timeline)
         self._recent(timeline)
         if since is None:
-            return (), await self._reads.barrier()
+            return Page((), await self._reads.barrier())
         if since > replica.applier.applied_index and since > (newest := await self._reads.barrier()):
             raise BadInput(f"since {since} is in the future: the newest index is {newest}")
         recent = self._recent(timeline)
         changes, through = recent.read(table, prefix, since)
         if not wait_s or through < recent.applied:
-            return changes, through
+            return Page(changes, through)
         if not changes:
             through = await recent.wait(table, prefix, through, wait_s)
             changes, through = self._recent(timeline).read(table, prefix, through)

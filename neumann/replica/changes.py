@@ -35,6 +35,8 @@ _REMEMBERED_MAX = 50_000
 _TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
 """Watchers that ask often get their answers so far apart, and each one at most so late. So many watchers of a
 busy table get more at once, and cost little. After a quiet time so many are answered without a wait."""
+_GROUP_S = 0.1
+"""Watchers that wait longer take their turns together, so far apart. They then share one page."""
 
 
 class Change(NamedTuple):
@@ -44,6 +46,13 @@ class Change(NamedTuple):
     value: bytes | None
     revision: int
     time_ns: int
+
+
+class Page(NamedTuple):
+    """Changes in their order, and the index up to which these are all. Many watchers may get the same one."""
+
+    changes: Sequence[Change]
+    through: int
 
 
 @dataclass(slots=True, eq=False)
@@ -79,6 +88,7 @@ class RecentChanges:
         self._looked_through = begin
         self._looks_soon = False
         self._last_turn_s = -math.inf
+        self._last_read: tuple[object, Page] = None, Page((), begin)
 
     def add(self, frame: Frame, skipped: Sequence[int]) -> None:
         """A data frame was applied; `skipped` entries had no effect."""
@@ -97,34 +107,45 @@ class RecentChanges:
         for each in self._waiting:
             each.wake()
 
-    def read(self, table: str, prefix: str, after: int) -> tuple[list[Change], int]:
-        """The changes after that index, in order, and the index up to which these are all. That is below
-        `applied` if there is more to look at. Compacted if some of them are no longer kept."""
+    def read(self, table: str, prefix: str, after: int) -> Page:
+        """The changes after that index. The page ends below `applied` if there is more to look at. Compacted
+        if some of them are no longer kept."""
         if after < self._begin:
             raise Compacted(
                 f"the changes from index {after + 1} to {self._begin} are no longer kept on this node",
                 remedy="read the rows again, then watch from there; or watch with_rows=True",
                 detail={"kept_after": self._begin},
             )
+        if after >= self.applied:  # who has just got the last page must not displace it
+            return Page([], after)
+        asked = table, prefix, after, self.applied
+        if asked != self._last_read[0]:
+            self._last_read = asked, self._collect(table, prefix, after)
+        return self._last_read[1]
+
+    def _collect(self, table: str, prefix: str, after: int) -> Page:
         first = bisect_right(self._last_indexes, after)
         end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
         last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
-        found = [  # HOT: this runs for each frame and each watcher
+        found = [  # HOT: this runs for each frame and each page
             change
             for position, index in enumerate(last_indexes, first)
             for change in (known(index) or self._changes_of(position)).get(table, ())
         ]
         if found and (prefix or found[0].revision <= after):
             found = [one for one in found if one.revision > after and one.key.startswith(prefix)]
-        return _page(found, last_indexes[-1] if last_indexes else max(after, self.applied))
+        return _page(found, last_indexes[-1])
 
     async def turn(self) -> None:
         """Wait until the next watcher may have its answer."""
         now_s = asyncio.get_running_loop().time()
         earliest_s = now_s - _TURN_S * _TURNS_AT_ONCE
         self._last_turn_s = min(max(earliest_s, self._last_turn_s + _TURN_S), now_s + _TURN_S_MAX)
-        if self._last_turn_s > now_s:
-            await asyncio.sleep(self._last_turn_s - now_s)
+        wait_s = self._last_turn_s - now_s
+        if wait_s > _GROUP_S:
+            wait_s -= self._last_turn_s % _GROUP_S
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
 
     async def wait(self, table: str, prefix: str, after: int, wait_s: float) -> int:
         """Wait until such a row may have changed, for so long. The caller has read up to `after`; returns the
@@ -190,19 +211,18 @@ class RecentChanges:
             del self._frames[:count], self._last_indexes[:count]
 
 
-def _page(found: list[Change], through: int) -> tuple[list[Change], int]:
-    """As many of these changes as fit in a page, only whole entries, and the index up to which these are
-    all."""
+def _page(found: list[Change], through: int) -> Page:
+    """As many of these changes as fit in a page, only whole entries."""
     values = filter(None, map(attrgetter("value"), found))
     if len(found) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
-        return found, through
+        return Page(found, through)
     size = 0
     for position, change in enumerate(found):
         is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES
         if is_full and change.revision > (last := found[position - 1].revision):
-            return found[:position], last
+            return Page(found[:position], last)
         size += len(change.value or b"")
-    return found, through
+    return Page(found, through)
 
 
 class _Written(dict[str, Version]):

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 
 from aiohttp import web
 
@@ -30,6 +31,8 @@ _WRITE_S = 30.0
 """A client that reads nothing for so long is cut off."""
 _PART_BYTES = 64 * 1024
 """How much is turned into text at once: so much a slow client costs, and no more."""
+_SHARED_MAX, _SHARED_BYTES_MAX = 2048, 2048
+"""The text of so many recent changes of this size is kept, because all streams of a table need the same."""
 
 
 async def stream_changes(
@@ -70,15 +73,23 @@ def _parts(changes: Sequence[Change]) -> Iterator[str]:
     """The events of these changes."""
     text = ""
     for position, change in enumerate(changes, 1):
-        body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
-        if change.value is not None:
-            body["value"] = values.to_json(change.value)
         is_last = position == len(changes) or changes[position].revision > change.revision
-        number = f"id: {change.revision}\n" if is_last else ""
-        kind = "delete" if change.value is None else "put"
-        text += f"{number}event: {kind}\ndata: {json.dumps(body, ensure_ascii=False)}\n\n"
+        is_small = len(change.key) + len(change.value or b"") <= _SHARED_BYTES_MAX
+        text += (_shared_event if is_small else _event)(change, is_last)
         if len(text) >= _PART_BYTES:
             yield text
             text = ""
     if text:
         yield text
+
+
+def _event(change: Change, has_id: bool) -> str:
+    body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
+    if change.value is not None:
+        body["value"] = values.to_json(change.value)
+    number = f"id: {change.revision}\n" if has_id else ""
+    kind = "delete" if change.value is None else "put"
+    return f"{number}event: {kind}\ndata: {json.dumps(body, ensure_ascii=False)}\n\n"
+
+
+_shared_event = lru_cache(_SHARED_MAX)(_event)

@@ -36,6 +36,7 @@ from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.node.lines import BESIDE
 from neumann.node.node import Node
 from neumann.replica.answers import Version
+from neumann.replica.changes import Page
 from neumann.replica.reader import READ_INDEX
 from neumann.server.access import (
     ADMINISTRATIVE,
@@ -73,6 +74,7 @@ class RpcServer:
         self.connections: dict[_Connection, None] = {}
         self.is_closed = False
         self.packer = rpc.RunPacker()
+        self._last_page: tuple[Page | None, bytes] = None, b""
         self._listener = Listener(
             lambda: _Connection(self), self.access.tls, node.config.limits.connections_max
         )
@@ -86,6 +88,14 @@ class RpcServer:
                 f"can't listen at {address}: {error.strerror}", remedy="is a server running?"
             ) from error
         self.access.changed.append(self._judge_again)
+
+    def pack_result(self, result: object) -> bytes:
+        """A result as bytes. A page that goes to many watchers in a row is packed once."""
+        if type(result) is not Page:
+            return rpc.pack(result)
+        if result is not self._last_page[0]:
+            self._last_page = result, rpc.pack(result)
+        return self._last_page[1]
 
     def _judge_again(self) -> None:
         for connection in list(self.connections):
@@ -336,7 +346,7 @@ class _Connection(asyncio.Protocol):
         """Carry out one request and send its answer, whatever happens."""
         result = "outcome_unknown"
         try:
-            packed = rpc.pack((rpc.ANSWER, call_id, None, await self._perform(method, params)))
+            packed = rpc.answer_with(call_id, self._server.pack_result(await self._perform(method, params)))
             result = "done"
         except NeumannError as error:
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(error), None))

@@ -201,3 +201,26 @@ async def test_the_id_of_a_quiet_stream_moves_on(web, monkeypatch):
     async with web.session.get(f"{web.url}/kv/quiet?watch=true") as response, asyncio.timeout(10):
         revision = (await web.ask("PUT", "/kv/busy/k", 1)).body["revision"]
         assert b"event:" not in await response.content.readuntil(f"id: {revision}\n\n".encode())
+
+
+async def test_watchers_of_a_busy_table_share_pages_and_each_gets_its_own_changes(tmp_path):
+    """Bug: the node collected and packed each change once for each watcher."""
+    async with neumann.open(str(tmp_path)) as db, asyncio.timeout(60):
+        begin, pages, keys = await db.index(), [], []
+
+        async def watch(prefix):
+            since, seen = begin, []
+            while "a/end" not in seen:
+                pages.append(page := await db.node.watching.read("t", prefix, since, 30))
+                seen += [change.key for change in page.changes]
+                since = page.through
+            return seen
+
+        watching = asyncio.gather(watch("a/"), *(watch("") for _ in range(100)))
+        while len(pages) < 600:
+            keys.append(f"{'ab'[len(keys) % 2]}/{len(keys)}")
+            await db.put("t", keys[-1], 1)
+            await asyncio.sleep(0.002)
+        await db.put("t", "a/end", 1)
+        assert await watching == [[*keys[::2], "a/end"]] + [[*keys, "a/end"]] * 100
+        assert len(set(map(id, pages[300:600]))) < 150
