@@ -23,6 +23,11 @@ from tests.procedures.process import StartFailed
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a question that may succeed on another machine."""
+MAIN = (
+    *("put_single", "put_pipelined", "put_connections", "bulk_load", "http_kv", "get_linearizable"),
+    *("put_open_loop", "point_get", "replay", "restore", "idle"),
+)
+"""What `--quick` asks without a name. These take less than five minutes together."""
 
 
 def questions() -> dict[str, Any]:
@@ -39,7 +44,9 @@ def arguments(known: dict[str, Any]) -> argparse.Namespace:
         description=f"Measure neumann, beside others where there are such.\n\n{meanings}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="questions; all without one")
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help="questions; without one all, or with --quick the main ones"
+    )
     parser.add_argument(
         "--quick", action="store_true", help="two rounds of 2 s, not three of 5 s, and small stores"
     )
@@ -71,7 +78,7 @@ def main() -> int:
         if machine["file_system"] == "tmpfs":
             print(f"bench: {root} is in memory: fdatasync costs nothing; see --directory", file=sys.stderr)
         answers = Answers(options.json)
-        for name in options.names or known:
+        for name in options.names or (MAIN if options.quick else known):
             answers.ask(name, known[name].measure, stage)
     finally:
         shutil.rmtree(root, ignore_errors=True)

@@ -13,7 +13,7 @@ from tests.procedures.cluster import BIN, must
 
 _ENTRIES, _ENTRIES_QUICK = 2_000_000, 200_000
 _FEW_KEYS = 10_000
-_AIM_PER_S = 200_000
+_AIM_PER_S = 500_000
 
 
 def measure(stage: Stage) -> Measured:
