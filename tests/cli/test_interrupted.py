@@ -5,10 +5,10 @@ from __future__ import annotations
 import http.client
 import os
 import signal
-import subprocess
 import time
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -41,7 +41,10 @@ def test_a_request_that_the_node_has(ask: Admin, monkeypatch: pytest.MonkeyPatch
     assert "carries it out all the same" in ended.err
     shown = ended.err.rpartition("curl ")[2].strip()
     deadline = time.monotonic() + 20
-    while "before-upgrade" not in subprocess.check_output(["curl", "-s", shown], text=True):
+    while True:
+        with urlopen(shown, timeout=20) as answer:
+            if b"before-upgrade" in answer.read():
+                break
         assert time.monotonic() < deadline
         time.sleep(0.05)
 
