@@ -89,13 +89,13 @@ class RpcServer:
             ) from error
         self.access.changed.append(self._judge_again)
 
-    def pack_result(self, result: object) -> bytes:
-        """A result as bytes. A page that goes to many watchers in a row is packed once."""
+    def pack_answer(self, call_id: int, result: object) -> bytes:
+        """An answer as bytes. A page that goes to many watchers in a row is packed once."""
         if type(result) is not Page:
-            return rpc.pack(result)
+            return rpc.pack((rpc.ANSWER, call_id, None, result))
         if result is not self._last_page[0]:
             self._last_page = result, rpc.pack(result)
-        return self._last_page[1]
+        return rpc.answer_with(call_id, self._last_page[1])
 
     def _judge_again(self) -> None:
         for connection in list(self.connections):
@@ -346,7 +346,7 @@ class _Connection(asyncio.Protocol):
         """Carry out one request and send its answer, whatever happens."""
         result = "outcome_unknown"
         try:
-            packed = rpc.answer_with(call_id, self._server.pack_result(await self._perform(method, params)))
+            packed = self._server.pack_answer(call_id, await self._perform(method, params))
             result = "done"
         except NeumannError as error:
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(error), None))
