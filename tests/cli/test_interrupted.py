@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import os
 import signal
-import time
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -14,7 +13,7 @@ import pytest
 
 from neumann.recovery import restore, swap
 from neumann.snapshot import renames
-from tests.cli.conftest import Admin, files
+from tests.cli.conftest import Admin, files, until
 from tests.cli.test_offline import make_one_of_two, replay
 
 
@@ -40,13 +39,12 @@ def test_a_request_that_the_node_has(ask: Admin, monkeypatch: pytest.MonkeyPatch
     assert ended.code == 8
     assert "carries it out all the same" in ended.err
     shown = ended.err.rpartition("curl ")[2].strip()
-    deadline = time.monotonic() + 20
-    while True:
+
+    def is_listed() -> bool:
         with urlopen(shown, timeout=20) as answer:
-            if b"before-upgrade" in answer.read():
-                break
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+            return b"before-upgrade" in answer.read()
+
+    until(is_listed)
 
 
 def test_a_restore_that_was_done(
