@@ -57,17 +57,22 @@ class RealJobs:
 
 
 class _Helper:
-    """One process. Hold `turn` while it works."""
+    """One process. Hold `turn` while it works.
+
+    It is known here from the beginning of its start until it has ended. So `stop` finds it, however often the
+    job was cancelled.
+    """
 
     def __init__(self, is_idle: bool) -> None:
         self.turn = asyncio.Lock()
         self._is_idle = is_idle
-        self._process: asyncio.subprocess.Process | None = None
+        self._start: asyncio.Task[asyncio.subprocess.Process] | None = None
+        self._process: asyncio.subprocess.Process | None = None  # only while it takes jobs
 
     async def ask(self, request: bytes, function: str) -> bytes:
         process = self._process
         if process is None or process.returncode is not None:
-            process = self._process = await self._start()
+            process = self._process = await self._restart()
         assert process.stdin is not None and process.stdout is not None
         try:
             process.stdin.write(len(request).to_bytes(LENGTH_BYTES, "little") + request)
@@ -82,16 +87,22 @@ class _Helper:
             raise
 
     async def stop(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
+        start, self._process = self._start, None
+        if start is None:
+            return
+        if not start.done():
+            await asyncio.wait([start])
+        if not start.cancelled() and start.exception() is None:
             with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+                start.result().kill()
+            await start.result().wait()
 
-    async def _start(self) -> asyncio.subprocess.Process:
+    async def _restart(self) -> asyncio.subprocess.Process:
+        await self.stop()
         while True:
+            self._start = asyncio.create_task(self._start_once())
             try:
-                return await self._start_once()
+                return await asyncio.shield(self._start)
             except OSError as error:
                 if error.errno not in _NO_ROOM:
                     raise

@@ -159,3 +159,20 @@ async def test_a_helper_that_died_fails_its_job_and_the_next_one_has_a_new_helpe
     with pytest.raises(asyncio.CancelledError):
         await running
     assert await jobs.run(FLUSH, flush_params(tmp_path, log)) == first
+
+
+@pytest.mark.parametrize("turns", range(1, 12))
+async def test_close_leaves_no_process_of_a_job_that_was_cancelled_twice(tmp_path: Path, turns: int) -> None:
+    """Bug: a node that stops cancels its jobs twice. The second time ended the wait for the killed helper, so
+    its pipes were still open when the event loop closed."""
+    log = Log(HISTORY.base)
+    puts(log, "a")
+    children = Path("/proc/thread-self/children")
+    jobs, before = RealJobs(), set(children.read_text().split())
+    job = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log)))
+    for _ in range(turns):  # while the helper starts, and after that
+        await asyncio.sleep(0)
+    while job.cancel():
+        await asyncio.sleep(0)
+    await jobs.close()
+    assert set(children.read_text().split()) <= before
