@@ -10,7 +10,7 @@ Messages follow each other without a separator. The size limit applies before an
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgpack
@@ -40,14 +40,9 @@ def pack(message: object) -> bytes:
     return packed
 
 
-_pack_small = msgpack.Packer(use_bin_type=True).pack
-
-
-def pack_small(message: object) -> bytes:
-    """The same for a message that is always small. It shares one packer, because making one costs more than
-    packing, and a shared one keeps the memory of its largest message."""
-    packed: bytes = _pack_small(message)
-    return packed
+pack_small: Callable[[object], bytes] = msgpack.Packer(use_bin_type=True).pack
+"""The same for a message that is always small. It shares one packer, because making one costs more than
+packing, and a shared one keeps the memory of its largest message."""
 
 
 def answer_with(call_id: int, packed_result: bytes) -> bytes:

@@ -1,5 +1,7 @@
-"""What a running node serves on the network: MessagePack-RPC (rpc.py) and HTTP (the other files).
+"""What a running node serves on the network: MessagePack-RPC (the first two files) and HTTP (the others).
 
+rpc.py        connections of clients and peers
+gathered.py   the single writes of many connections, as one run
 admin.py      the HTTP server itself, /admin and /health
 members.py    /admin/members, /admin/leader, /admin/rejoin
 snapshots.py  /admin/snapshots: the files of published snapshots

@@ -2,7 +2,8 @@
 
 The hot path: one pass over the received bytes collects all writes and all gets of a connection. They go to
 the node as two runs, and the answers to a batch leave in one write. A write or get costs no task, future or
-object of its own. Other methods run as tasks.
+object of its own. The single writes of many connections make one run (gathered.py). Other methods run as
+tasks.
 
 Bad bytes end the connection; a bad request gets an error as its answer. Nothing above the size limit is
 decoded.
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
 import msgpack
@@ -48,6 +49,7 @@ from neumann.server.access import (
     methods_for,
     refusal,
 )
+from neumann.server.gathered import GatheredWrites
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,10 @@ _SILENT_S = 30.0
 """After this time a connection without a whole request is closed, or sooner if a new one needs its place."""
 _UNREAD_BYTES_MAX = 64 * 1024 * 1024
 _TASKS_MAX = 1000
+_MANY_CONNECTIONS = 16
+"""With fewer, a single write would mostly wait for others in vain."""
+_GATHERED_BYTES_MAX = 4096
+"""A full queue refuses a run as a whole. So a large write goes by itself."""
 _SPARE_CONNECTIONS = 64
 """Connections above limits.connections_max, for peers only: clients can't lock them out."""
 _PEER_METHODS = frozenset(
@@ -73,6 +79,7 @@ class RpcServer:
         self.access = access or Access()
         self.connections: dict[_Connection, None] = {}
         self.is_closed = False
+        self.gathered = GatheredWrites(node)
         self.packer = rpc.RunPacker()
         self._last_page: tuple[Page | None, bytes] = None, b""
         self._listener = Listener(
@@ -105,6 +112,7 @@ class RpcServer:
         """Stop listening and end all connections."""
         self.is_closed = True
         self._listener.close()
+        self.gathered.submit()
         for connection in list(self.connections):
             connection.abort()
 
@@ -124,7 +132,7 @@ class _Connection(asyncio.Protocol):
         self._node = server.node
         self._transport: asyncio.Transport | None = None
         self._together: Together
-        self._unpacker = rpc.new_unpacker()
+        self._unpacker: msgpack.Unpacker | None = None
         self._message_bytes = 0
         self._is_spare = False
         self._name = self._token = self._host = ""
@@ -203,16 +211,49 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
+        """HOT PATH. A client that waits for each answer sends one whole message at a time. Until other bytes
+        come, it needs no stream decoder: those of many connections don't fit into the processor's cache."""
+        if self._unpacker is None:
+            try:
+                message = msgpack.unpackb(data, use_list=False, strict_map_key=False)
+            except (ValueError, TypeError):  # less than a message, or more; the decoder judges bad bytes
+                self._unpacker = rpc.new_unpacker()
+            else:
+                if len(self._server.connections) < _MANY_CONNECTIONS or not self._gather(message):
+                    self._take((message,), len(data))
+                return
+        try:
+            self._unpacker.feed(data)
+        except msgpack.BufferFull as error:
+            self._refuse_connection(error)
+        else:
+            self._take(self._unpacker, len(data))
+
+    def _gather(self, message: Any) -> bool:
+        """Put a small write with those of other connections. False for all that `_take` must look at."""
+        match message:
+            case (rpc.REQUEST, call_id, "write", (command,)) if (
+                type(call_id) is int
+                and type(command) is bytes
+                and len(command) <= _GATHERED_BYTES_MAX
+                and (self._methods is None or "write" in self._methods)
+                and not (self._is_spare or self._silence)
+                and self._transport is not None
+            ):
+                self._server.gathered.add(self._transport, call_id, command)
+                return True
+        return False
+
+    def _take(self, messages: Iterable[Any], received_bytes: int) -> None:
         write_ids: list[int] = []
         commands: list[bytes] = []
         get_ids: list[int] = []
         rows: list[str] = []
-        self._message_bytes += len(data)
+        self._message_bytes += received_bytes
         message: Any = None
         try:
-            self._unpacker.feed(data)
-            for message in self._unpacker:
-                self._message_bytes = len(data)
+            for message in messages:
+                self._message_bytes = received_bytes
                 kind = message[0] if type(message) is tuple else None
                 if kind == rpc.REQUEST:
                     _, call_id, method, params = message
@@ -256,6 +297,8 @@ class _Connection(asyncio.Protocol):
             self._refuse_connection(error)
             return
         if write_ids:
+            if self._server.gathered.commands:  # an earlier write of this connection may be among them
+                self._server.gathered.submit()
             self._node.submit_writes(self, write_ids, commands)
         if get_ids:
             self._node.submit_gets(self, get_ids, rows, stale=False)

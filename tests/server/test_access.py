@@ -25,7 +25,7 @@ from neumann.config import ROLES, Config, SecurityConfig
 from neumann.env import real_env
 from neumann.env.tls import client_context
 from neumann.errors import ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
-from neumann.format import rpc
+from neumann.format import command, rpc
 from neumann.node.node import Node
 from neumann.server import admin
 from neumann.server import rpc as rpc_server
@@ -179,6 +179,15 @@ async def test_every_method_as_every_role(closed: Closed) -> None:
             is_in = not isinstance(error, Unauthorized)
             assert is_in == (role == ANYBODY or role in may), (name, method, error)
             assert is_in or isinstance(error, Forbidden) == bool(may)
+        wire.writer.close()
+
+
+async def test_a_gathered_write_needs_its_role(closed: Closed, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("neumann.server.rpc._MANY_CONNECTIONS", 1)
+    for token, may in [(None, frozenset()), *((closed.tokens[role], may) for role, may in ROLES.items())]:
+        wire = await hello(closed, closed.context(), token)
+        error = await wire.ask("write", [command.encode_put("t", "k", b"\x01")])
+        assert error is None if "write" in may else isinstance(error, Unauthorized)
         wire.writer.close()
 
 

@@ -1,0 +1,64 @@
+"""HOT PATH. The single writes of many connections, as one run.
+
+A run costs the leader much the same whether it has one write or a hundred. So writes that come alone wait for
+the end of the event loop's turn, and go to the node together. Their answers are those that each would have
+got by itself; a test compares them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from neumann.errors import NeumannError
+from neumann.format import rpc
+from neumann.node.node import Node
+from neumann.replica.answers import Version
+
+
+class GatheredWrites:
+    """The writes that have come in this turn of the event loop."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._callers: list[tuple[asyncio.Transport, int]] = []
+        self.commands: list[bytes] = []
+
+    def add(self, transport: asyncio.Transport, call_id: int, command: bytes) -> None:
+        """Take a write. Its answer goes to this transport."""
+        if not self.commands:
+            asyncio.get_running_loop().call_soon(self.submit)
+        self._callers.append((transport, call_id))
+        self.commands.append(command)
+
+    def submit(self) -> None:
+        """Give them to the node now. Call this before a write that must not overtake them."""
+        if commands := self.commands:
+            callers, self._callers, self.commands = self._callers, [], []
+            self._node.submit_writes(_Answers(callers), range(len(commands)), commands)
+
+
+class _Answers:
+    """The Sink of one run. An id is a place in `callers`."""
+
+    def __init__(self, callers: list[tuple[asyncio.Transport, int]]) -> None:
+        self._callers = callers
+        self._answers: list[tuple[int, object, object]] = []
+
+    def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
+        results = enumerate(outcomes or [0] * len(ids), first_index)
+        self._answers += zip(ids, [None] * len(ids), results, strict=True)
+
+    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
+        raise AssertionError("only writes are gathered")
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        plain = rpc.error_to_wire(error)
+        self._answers += [(place, plain, None) for place in ids]
+
+    def flush(self) -> None:
+        answers, self._answers = self._answers, []
+        for place, error, result in answers:
+            transport, call_id = self._callers[place]
+            if not transport.is_closing():
+                transport.write(rpc.pack_small((rpc.ANSWER, call_id, error, result)))
