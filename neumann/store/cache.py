@@ -1,16 +1,15 @@
 """The part of the tables that is kept in memory, bounded in bytes: decoded blocks, filters and single rows.
 
-`BlockCache` helps reads that are close together; it drops the least recently used entry first. It keeps a
-block as packed bytes until a second lookup needs it. `RowCache` helps rows that are read again and again,
-wherever they are: it pays only for the row, and not for the neighbours in its block. The event loop looks
-into both while lanes fill them; nobody holds a mutex during a read.
+`BlockCache` helps reads that are close together; it drops the least recently used entry first. It takes a
+block only at the second lookup, so scattered reads displace nothing. `RowCache` helps rows that are read
+again and again, wherever they are: it pays only for the row, and not for the neighbours in its block. The
+event loop looks into both while lanes fill them; nobody holds a mutex during a read.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from neumann.env.mutex import Mutex
 from neumann.format.table import PRINT_BYTES, Columns, Version
@@ -35,13 +34,15 @@ class BlockCache:
         self.size_bytes = 0
         self.hits = 0
         self.misses = 0
-        self._entries: OrderedDict[BlockId, tuple[Any, int]] = OrderedDict()
+        self._entries: OrderedDict[BlockId, tuple[Columns, int]] = OrderedDict()
+        self._read_lately: set[BlockId] = set()
+        self._read_lately_bytes = 0
         self._prints: deque[tuple[list[str | None], int, int, int]] = deque()
         self._prints_bytes = 0
         self._mutex = Mutex()
 
-    def block(self, block: BlockId) -> Columns | bytes | None:
-        """The rows of the block; or its content, if there was one lookup so far; None if it is not cached."""
+    def block(self, block: BlockId) -> Columns | None:
+        """The rows of the block; None if it is not cached."""
         if block not in self._entries:
             return None
         with self._mutex:
@@ -49,19 +50,31 @@ class BlockCache:
             if entry is None:
                 return None
             self._entries.move_to_end(block)
-        found: Columns | bytes = entry[0]
-        self.hits += type(found) is Columns
-        return found
+        self.hits += 1
+        return entry[0]
 
-    def put_content(self, block: BlockId, content: bytes) -> None:
-        """Keep a block that a lookup had to read. The least recently used entries make room."""
+    def note_read(self, block: BlockId, raw_bytes: int) -> bool:
+        """A lookup had to read this block. True if that happened lately too: then it is worth keeping.
+
+        It needs no mutex. A race between threads can only make a block come in one lookup sooner or later.
+        """
         self.misses += 1
-        self._put(block, content, len(content))
+        if block in self._read_lately:
+            return True
+        self._read_lately.add(block)
+        self._read_lately_bytes += raw_bytes
+        if self._read_lately_bytes > self.bytes_max - self._prints_bytes:
+            self._read_lately, self._read_lately_bytes = set(), 0
+        return False
 
     def put_rows(self, block: BlockId, rows: Columns, raw_bytes: int) -> None:
-        """Keep the rows of a block in place of its content, because it is looked into again."""
-        self.hits += 1
-        self._put(block, rows, raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys))
+        """Keep the rows of a block. The least recently used blocks make room."""
+        cost = raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys)
+        with self._mutex:
+            if cost <= self.bytes_max and block not in self._entries:
+                self._entries[block] = rows, cost
+                self.size_bytes += cost
+                self._make_room()
 
     def keep_prints(self, kept: list[str | None], first: int, prints: Sequence[str]) -> None:
         """Put the prints of some blocks into a table's own list, from the place `first` on, where a lookup
@@ -80,15 +93,6 @@ class BlockCache:
                 old[place : place + count] = [None] * count
                 self._prints_bytes -= old_bytes
                 self.size_bytes -= old_bytes
-            self._make_room()
-
-    def _put(self, key: BlockId, content: object, cost: int) -> None:
-        with self._mutex:
-            if cost > self.bytes_max:
-                return
-            _, replaced_bytes = self._entries.pop(key, (None, 0))
-            self._entries[key] = content, cost
-            self.size_bytes += cost - replaced_bytes
             self._make_room()
 
     def _make_room(self) -> None:

@@ -84,7 +84,7 @@ class Table:
         if prints is not None and mark not in prints:
             return None
         block = self._cache.block((self._digest, number))
-        return _find(block, key) if isinstance(block, Columns) else COLD
+        return COLD if block is None else _find(block, key)
 
     def get(self, key: str, mark: str) -> Version | None:
         """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached.
@@ -97,16 +97,14 @@ class Table:
             prints = self._load_prints(number)
         if mark not in prints:
             return None
-        block = self._cache.block((self._digest, number))
-        if isinstance(block, Columns):
-            return _find(block, key)
-        if block is None:
-            block = self._content(self._stored(number, number + 1), number)
-            self._cache.put_content((self._digest, number), block)
-            found = table_format.find_version(block, prints.index(mark), key)
-            return _find(self._rows(block, number), key) if found is None else found
-        rows = self._rows(block, number)
-        self._cache.put_rows((self._digest, number), rows, len(block))
+        block = self._digest, number
+        if (rows := self._cache.block(block)) is None:
+            content = self._content(self._stored(number, number + 1), number)
+            if not self._cache.note_read(block, len(content)):
+                found = table_format.find_version(content, prints.index(mark), key)
+                return found or _find(self._rows(content, number), key)
+            rows = self._rows(content, number)
+            self._cache.put_rows(block, rows, len(content))
         return _find(rows, key)
 
     def chunks(

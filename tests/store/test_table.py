@@ -163,7 +163,17 @@ def test_a_peek_is_cold_until_two_lookups_needed_the_block(tmp_path: Path) -> No
     assert peek(table, row) is COLD, "the first lookup decoded only its row"
     assert get(table, other) == rows[other]
     assert peek(table, row) == rows[row]
-    assert (cache.misses, cache.hits) == (1, 2), "it was read once"
+    assert (cache.misses, cache.hits) == (2, 1)
+
+
+def test_scattered_gets_displace_no_block(tmp_path: Path) -> None:
+    rows = some_rows(random.Random(8), 500)
+    ref, path = write(tmp_path, {row: (bytes(1000), 1, 1) for row in rows}, 1000)
+    table = Table(DISK, str(path), ref, BlockCache(100_000))
+    wanted, *others = rows
+    for row in (wanted, wanted, *others):
+        assert get(table, row) == (bytes(1000), 1, 1)
+    assert peek(table, wanted) == (bytes(1000), 1, 1)
 
 
 def test_a_table_is_read_after_its_name_is_gone(tmp_path: Path) -> None:
