@@ -15,12 +15,9 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-import msgpack
-
 from neumann.env.priority import BE_IDLE
-from neumann.env.worker import LENGTH_BYTES
+from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job
 from neumann.errors import StorageFailed
-from neumann.format.rpc import error_from_wire
 
 _NICE = 15
 """A node that writes comes first: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a
@@ -41,15 +38,12 @@ class RealJobs:
         self, function: str, params: Mapping[str, object], *, is_idle: bool = False
     ) -> dict[str, Any]:
         helper = self._helpers.setdefault(function, _Helper(is_idle))
-        request = msgpack.packb((function, params), use_bin_type=True)
+        request = encode_job(function, params)
         async with helper.turn:
             answer = await helper.ask(request, function)
             if is_idle:
                 await helper.stop()
-        failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
-        if failure is not None:
-            raise error_from_wire(failure)
-        return dict(result)
+        return decode_result(answer)
 
     async def close(self) -> None:
         for helper in self._helpers.values():
@@ -75,7 +69,7 @@ class _Helper:
             process = self._process = await self._restart()
         assert process.stdin is not None and process.stdout is not None
         try:
-            process.stdin.write(len(request).to_bytes(LENGTH_BYTES, "little") + request)
+            process.stdin.write(request)
             await process.stdin.drain()
             head = await process.stdout.readexactly(LENGTH_BYTES)
             return await process.stdout.readexactly(int.from_bytes(head, "little"))
@@ -115,7 +109,7 @@ class _Helper:
             sys.executable,
             "-P",  # ignores a directory `neumann` in the working directory
             "-c",
-            f"{lower}from neumann.env.worker import main; main()",
+            lower + PROGRAM,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=1 << 24,

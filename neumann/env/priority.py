@@ -17,6 +17,7 @@ _FREE_CPU_S = 0.75
 """Enough to start and to do a small job. An idle process on a busy machine would take minutes for that."""
 _AUTOGROUP = "/proc/self/autogroup"
 """Linux shares the processors among sessions first, where no control group does."""
+_idle = threading.Event()
 
 
 def be_idle() -> None:
@@ -25,7 +26,13 @@ def be_idle() -> None:
     A high nice value is not enough. The kernel lets such a process finish its few milliseconds before it runs
     a server that has just got a packet, and a write takes many packets.
     """
+    _idle.set()
     threading.Thread(target=_lower, name="priority", daemon=True).start()
+
+
+def is_idle() -> bool:
+    """Whether this process has that priority, or will get it."""
+    return _idle.is_set()
 
 
 def _lower() -> None:

@@ -11,15 +11,43 @@ import importlib
 import os
 import signal
 import sys
-from typing import Any
+from collections.abc import Mapping
+from typing import IO, Any
 
 import msgpack
 
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NeumannError, StorageFailed
-from neumann.format.rpc import error_to_wire
+from neumann.format.rpc import error_from_wire, error_to_wire, pack
 
 LENGTH_BYTES = 4
+PROGRAM = f"from {__name__} import main; main()"
+"""For `python -c`."""
+
+
+def encode_job(function: str, params: Mapping[str, object]) -> bytes:
+    """The message that begins a job."""
+    return _encode((function, params))
+
+
+def decode_result(answer: bytes) -> dict[str, Any]:
+    """The result of a job; raises its error."""
+    failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
+    if failure is not None:
+        raise error_from_wire(failure)
+    return dict(result)
+
+
+def read_message(source: IO[bytes]) -> bytes | None:
+    """The next message, without its length. None if the other end has gone."""
+    size = int.from_bytes(source.read(LENGTH_BYTES), "little")
+    message = source.read(size)
+    return message if 0 < size == len(message) else None
+
+
+def _encode(message: object) -> bytes:
+    packed = pack(message)
+    return len(packed).to_bytes(LENGTH_BYTES, "little") + packed
 
 
 def main() -> None:
@@ -28,11 +56,10 @@ def main() -> None:
     gc.disable()
     is_first = True
     source, sink = sys.stdin.buffer, sys.stdout.buffer
-    while len(head := source.read(LENGTH_BYTES)) == LENGTH_BYTES:
-        request = source.read(int.from_bytes(head, "little"))
-        answer = msgpack.packb(_answer(request), use_bin_type=True)
+    while request := read_message(source):
+        answer = _encode(_answer(request))
         try:
-            sink.write(len(answer).to_bytes(LENGTH_BYTES, "little") + answer)
+            sink.write(answer)
             sink.flush()
         except BrokenPipeError:
             os._exit(0)  # the node was killed, so nobody reads this answer, and no log should mention it

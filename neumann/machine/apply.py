@@ -104,6 +104,15 @@ def needed_rows(commands: Commands) -> list[str]:
     return list(rows)
 
 
+def rows_of_batches(commands: Commands) -> int:
+    """How many rows the batches among these commands write beyond one each."""
+    try:
+        batches = [command[6] for command in commands if command[0] == BATCH]
+        return sum(len(operations) - 1 for operations in batches)
+    except (TypeError, IndexError, KeyError):
+        return 0
+
+
 def apply_data(
     state: MachineState,
     header: FrameHeader,

@@ -4,6 +4,10 @@ Frames go through the same machine as on a running node, and each one's checksum
 checked. Rows are flushed to tables, and small tables are merged now and then. So the rows are those that a
 replica had, but the tables are others.
 
+Most of the work is to make rows and write them. So this process only decides which entries have an effect,
+and helpers make the tables of the frames. A condition needs the rows: from there to the next flush this
+process makes them itself, as it always does where it has no helpers.
+
 A snapshot's tables are linked within one data directory, and copied from anywhere else, so that a backup
 never shares a byte with the new state. They are read three times: by the plan (`check_tables`), by the copy,
 and with every row before the new state is swapped in (`read_content`).
@@ -17,8 +21,10 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from operator import ge
 from typing import Any, NamedTuple
 
+from neumann.env import helpers
 from neumann.env.doors import Disk, Files
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
@@ -34,20 +40,23 @@ from neumann.format.names import Paths
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Marker, check_level
 from neumann.format.table import Columns, Version, print_of
-from neumann.machine.apply import apply_data
+from neumann.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import MachineState, apply_special
 from neumann.recovery.catalog import Catalog, LogPart
 from neumann.recovery.timelines import Stretch
 from neumann.snapshot.publish import open_published, table_path
+from neumann.store.jobs import FLUSH_FRAMES, VERIFY, rows_of
 from neumann.store.memtable import sorted_runs
 from neumann.store.merge import BLOCKS_AT_ONCE, merge, without_tombstones
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_runs
 
 FLUSH_ROWS = 100_000
-FLUSH_LOG_BYTES = 64 * 1024 * 1024
+FLUSH_LOG_BYTES = 32 * 1024 * 1024
 FLUSHED_TABLES_MAX = 64
 """More are merged: each one is an open file, and one more place to look for a row."""
+HELPED_ROWS = 200_000
+"""A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 _COPY_BYTES = 1024 * 1024
 COUNT = f"{__name__}:count_content"
 Progress = Callable[[int, int], None]
@@ -75,8 +84,10 @@ class Replay:
         self._block_bytes = snapshot.block_bytes
         self._refs = snapshot.tables
         self._tables = [Table(disk, self._path(ref.digest), ref) for ref in snapshot.tables]
-        self._rows: dict[str, Version] = {}
-        self._unflushed_bytes = 0
+        self._helpers = helpers.Helpers(helpers.useful_count(disk))
+        self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
+        self._rows: Rows | None = None
+        self._unflushed_rows = self._unflushed_bytes = 0
         self._flushed = 0
 
     def run(
@@ -84,7 +95,8 @@ class Replay:
     ) -> Manifest:
         """The state after these parts of the log, on the timeline that `history` ends with."""
         total = sum(part.through_index - part.after_index for part in parts)
-        with _garbage_collection_off():
+        self._rows = {} if total <= FLUSH_ROWS else None  # a short replay needs no helper
+        with _garbage_collection_off(), contextlib.closing(self._helpers):
             catalog.prefetch(part.segment for part in parts)
             for part in parts:
                 self._enter_timeline(part.number)
@@ -95,6 +107,7 @@ class Replay:
                 if progress is not None:
                     progress(self.entries, total)
             self._enter_timeline(len(history.records) - 1)
+            self._make_rows()  # this process has nothing else to do now
             self._flush()
         return self._state.manifest(self._snapshot, self._refs)._replace(history=history)
 
@@ -112,7 +125,7 @@ class Replay:
 
     def _run_segment(self, data: bytes, part: LogPart) -> None:
         where = part.segment.path
-        state, rows, lookup = self._state, self._rows, self._lookup
+        state = self._state
         offset = SEGMENT_HEADER_BYTES
         while state.applied.index < part.through_index:
             header = frame_format.decode_header(data, offset)
@@ -130,7 +143,8 @@ class Replay:
                     commands: Sequence[object] | None = decode_body(body)
                     if header.last_index > part.through_index:
                         header, commands = _cut_inside(header, commands, part.through_index)
-                    apply_data(state, header, commands, rows, lookup)
+                        self._make_rows()  # a helper would take the whole frame
+                    self._apply(header, commands, data[offset:end])
                 else:
                     special = special_format.decode(Frame(header, data[offset:end]))
                     if isinstance(special, Marker):
@@ -138,10 +152,26 @@ class Replay:
                     apply_special(state, header, special)
                 self.entries += header.last_index - header.first_index + 1
                 self._unflushed_bytes += header.body_bytes
-                if len(rows) >= FLUSH_ROWS or self._unflushed_bytes >= FLUSH_LOG_BYTES:
+                if self._unflushed_rows >= FLUSH_ROWS or self._unflushed_bytes >= FLUSH_LOG_BYTES:
                     self._flush()
-                    rows = self._rows
             offset = end
+
+    def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
+        if self._rows is None and self._helpers.count and not needed_rows(suspects := unusual(commands)):
+            result = apply_data(self._state, header, commands, None, self._lookup)
+            self._frames.append((frame, result.skipped))
+            self._unflushed_rows += len(commands or ()) + rows_of_batches(suspects)
+        else:
+            rows = self._make_rows()
+            apply_data(self._state, header, commands, rows, self._lookup)
+            self._unflushed_rows = len(rows)
+
+    def _make_rows(self) -> Rows:
+        """The rows since the last flush. All older ones are in `_tables` then."""
+        if self._rows is None:
+            self._rows, self._frames = rows_of(self._frames), []
+            self._wait_for_helpers()
+        return self._rows
 
     def _lookup(self, row: str) -> Version | None:
         mark = print_of(row)
@@ -153,13 +183,30 @@ class Replay:
 
     def _flush(self) -> None:
         """Write the rows as a table. The oldest table needs no marks of deleted rows."""
-        rows, self._rows, self._unflushed_bytes = self._rows, {}, 0
-        runs = sorted_runs(rows) if self._refs else map(without_tombstones, sorted_runs(rows))
-        self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        if (rows := self._rows) is not None:
+            runs = sorted_runs(rows) if self._refs else map(without_tombstones, sorted_runs(rows))
+            self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        elif self._frames:
+            params = {
+                "directory": self._directory,
+                "block_bytes": self._block_bytes,
+                "label": f"replay-{self._flushed}",
+                "drop_tombstones": not self._refs and not self._flushed,
+                "frames": self._frames,
+            }
+            self._helpers.submit(FLUSH_FRAMES, params)
+        self._rows, self._frames = None, []
+        self._unflushed_rows = self._unflushed_bytes = 0
         self._flushed += 1
         if self._flushed >= FLUSHED_TABLES_MAX:
+            self._wait_for_helpers()
             self._merge(self._flushed)
             self._flushed = 0
+
+    def _wait_for_helpers(self) -> None:
+        for result in self._helpers.results():
+            if fields := result["table"]:
+                self._add(TableRef(*fields))
 
     def _add(self, ref: TableRef | None) -> None:
         if ref is not None:
@@ -307,10 +354,25 @@ def table_directories(disk: Disk, paths: Paths) -> list[str]:
 
 def read_content(disk: Files, directory: str, manifest: Manifest) -> ContentSummary:
     """Read every row of a stopped state, and verify every byte of its tables."""
-    sources = [
-        _joined(Table(disk, table_path(disk, directory, ref.digest), ref).verified_runs())
-        for ref in manifest.tables
-    ]
+    tables = [Table(disk, table_path(disk, directory, ref.digest), ref) for ref in manifest.tables]
+    if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
+        return _summarize([_joined(table.verified_runs()) for table in tables])
+    with contextlib.closing(helpers.Helpers(1)) as helper:
+        helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
+        summary = _summarize([_in_order(table) for table in tables])
+        helper.results()
+        return summary
+
+
+def _in_order(table: Table) -> Iterator[Columns]:
+    """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
+    for run in table.chunks(blocks_at_once=BLOCKS_AT_ONCE):
+        if any(map(ge, run.keys, run.keys[1:])):
+            raise Corrupt(f"{table.path}: the rows are out of order")
+        yield run
+
+
+def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     rows = 0
     for run in merge(sources, drop_tombstones=True):

@@ -130,6 +130,8 @@ def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSEr
         )
     if isinstance(error, OSError) and error.errno in FULL:
         return DiskFull(f"{paths.root}: {error.strerror}; what was there is unchanged", remedy="make room")
+    if isinstance(error, DiskFull):  # of a helper
+        return DiskFull(f"{paths.root}: {error.message}; what was there is unchanged", remedy="make room")
     return error
 
 

@@ -17,7 +17,7 @@ from neumann.format import command as command_format
 from neumann.format import special
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.special import Marker, Pause, Special
-from neumann.machine.apply import apply_data, needed_rows, unusual
+from neumann.machine.apply import apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import apply_special
 from neumann.replica.ages import Ages
 from neumann.replica.answers import Sink, Version, as_version
@@ -176,7 +176,7 @@ class Applier:
         rows: dict[str, Version | None] = {}
         if suspects := unusual(commands):
             cold = [row for row in needed_rows(suspects) if not self._peek(row, rows)]
-            self.rows_since_snapshot += _rows_of_batches(suspects)
+            self.rows_since_snapshot += rows_of_batches(suspects)
             self._note_expiring(header, commands or ())
             if cold:
                 self._read_cold(frame, commands, rows, cold)
@@ -326,15 +326,6 @@ def _answer_singly(
     """Answer commands of which some are repetitions: these have the index of their first copy."""
     for index, (call_id, outcome) in enumerate(zip(ids, outcomes, strict=True), first_index):
         sink.wrote((call_id,), repeats.get(index, index), (outcome,))
-
-
-def _rows_of_batches(commands: Sequence[Any]) -> int:
-    """How many rows the batches among these commands write beyond one each."""
-    try:
-        batches = [command[6] for command in commands if command[0] == command_format.BATCH]
-        return sum(len(operations) - 1 for operations in batches)
-    except (TypeError, IndexError, KeyError):
-        return 0
 
 
 def _expiring(first_index: int, commands: Sequence[Any]) -> Iterator[tuple[float, str, int]]:

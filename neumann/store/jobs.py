@@ -1,4 +1,4 @@
-"""What the helper process does for the store: `flush` and `merge` (env/worker.py calls them by name).
+"""What helper processes do for the store: flush, merge and verify (env/worker.py calls them by name).
 
 A job gets plain values and the disk, writes one table under its digest, and returns its TableRef. It may run
 again at any time: a job that died leaves only a temporary file, which the next one replaces. A full disk
@@ -8,7 +8,7 @@ raises DiskFull, any other disk error OSError.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from neumann.env import Disk
@@ -21,13 +21,15 @@ from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.manifest import TableRef
 from neumann.machine.apply import Rows, derive_rows
 from neumann.store.memtable import sorted_runs
-from neumann.store.merge import BLOCKS_AT_ONCE
+from neumann.store.merge import BLOCKS_AT_ONCE, without_tombstones
 from neumann.store.merge import merge as merge_runs
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_runs
 
 FLUSH = f"{__name__}:flush"
+FLUSH_FRAMES = f"{__name__}:flush_frames"
 MERGE = f"{__name__}:merge"
+VERIFY = f"{__name__}:verify"
 
 
 def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
@@ -52,6 +54,26 @@ def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     return _tell(write)
 
 
+def flush_frames(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """The same for a replay, whose log may be on another machine.
+
+    params: directory, block_bytes, label (of the temporary file), drop_tombstones, frames: see `rows_of`.
+    """
+    runs = sorted_runs(rows_of(params["frames"]))
+    if params["drop_tombstones"]:
+        runs = map(without_tombstones, runs)
+    return _tell(lambda: write_runs(disk, params["directory"], runs, params["block_bytes"], params["label"]))
+
+
+def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
+    """The rows that were written by DATA frames: (bytes of the frame, indexes of entries without effect)."""
+    rows: Rows = {}
+    for data, skipped in frames:
+        frame = frame_format.decode(data)
+        derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), rows)
+    return rows
+
+
 def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     """Merge tables into one.
 
@@ -72,6 +94,13 @@ def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
         return write_runs(disk, directory, runs, params["block_bytes"], "merge")
 
     return _tell(write)
+
+
+def verify(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    """`Table.verify` of `tables`: (path, TableRef) of each. It writes nothing, and has no result."""
+    for path, fields in params["tables"]:
+        Table(disk, path, TableRef(*fields)).verify()
+    return {}
 
 
 def _tell(write: Callable[[], TableRef | None]) -> dict[str, Any]:

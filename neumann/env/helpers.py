@@ -1,0 +1,88 @@
+"""Helper processes for a command that has no event loop and can use several cores: a large restore.
+
+env/worker.py is the other end, as for the jobs of a node (env/jobs.py). A process starts with its first job.
+It dies with the command, so it writes nothing once the command's lock is gone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections import deque
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from neumann.env import priority, worker
+from neumann.env.disk import RealDisk
+from neumann.env.doors import Files
+from neumann.errors import StorageFailed
+
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+_HELPERS_MAX = 3
+"""Each takes the memory of a job, and the command can't make jobs fast enough for many more."""
+_DIE_WITH_PARENT = "import ctypes; ctypes.CDLL(None).prctl(1, 9); "  # PR_SET_PDEATHSIG, SIGKILL
+_REMEDY = "run it again; with `taskset -c 0` before it, the command needs no helper, and less memory"
+
+
+def useful_count(disk: Files) -> int:
+    """How many helpers would be of use. None on one core, for work that yields to a node, or for a disk that
+    other processes can't reach."""
+    cores = len(os.sched_getaffinity(0))
+    if cores == 1 or priority.is_idle() or not isinstance(disk, RealDisk):
+        return 0
+    return min(cores, _HELPERS_MAX)
+
+
+class Helpers:
+    """Runs up to `count` jobs at once. Call `close` in any case. A job's error comes from a later call."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self._started: list[Popen[bytes]] = []
+        self._busy: deque[Popen[bytes]] = deque()
+        self._results: list[dict[str, Any]] = []
+
+    def submit(self, function: str, params: Mapping[str, object]) -> None:
+        """Begin a job. If all helpers are busy, wait for the oldest job first."""
+        request = worker.encode_job(function, params)
+        if len(self._busy) == self.count:
+            self._collect_oldest()
+        try:
+            process = next((one for one in self._started if one not in self._busy), None) or self._start()
+            assert process.stdin is not None
+            process.stdin.write(request)
+            process.stdin.flush()
+        except OSError as error:
+            raise StorageFailed(f"no helper process takes the job: {error}", remedy=_REMEDY) from error
+        self._busy.append(process)
+
+    def results(self) -> list[dict[str, Any]]:
+        """Wait for the jobs since the last call, and return their results in their order."""
+        while self._busy:
+            self._collect_oldest()
+        results, self._results = self._results, []
+        return results
+
+    def close(self) -> None:
+        """End all helpers now."""
+        for process in self._started:
+            with contextlib.suppress(BrokenPipeError), process:  # a part of a job may still be unsent
+                process.kill()
+
+    def _collect_oldest(self) -> None:
+        process = self._busy.popleft()
+        assert process.stdout is not None
+        answer = worker.read_message(process.stdout)
+        if answer is None:
+            raise StorageFailed(f"a helper process died with status {process.wait()}", remedy=_REMEDY)
+        self._results.append(worker.decode_result(answer))
+
+    def _start(self) -> Popen[bytes]:
+        from subprocess import PIPE, Popen  # a short command does without it
+
+        command = (sys.executable, "-P", "-c", _DIE_WITH_PARENT + worker.PROGRAM)
+        self._started.append(Popen(command, stdin=PIPE, stdout=PIPE, process_group=0))  # Ctrl-C is for us
+        return self._started[-1]
