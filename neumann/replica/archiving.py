@@ -40,6 +40,7 @@ class LeaderArchiving:
         self._log = log
         self._clock = context.env.clock
         self._task: asyncio.Task[None] | None = None
+        self._ending: list[asyncio.Task[None]] = []  # cancelled, and still waiting for a killed command
         self._breaking: asyncio.Task[None] | None = None
         self._is_closed = False
         self._refusal: NeumannError | None = None
@@ -55,6 +56,7 @@ class LeaderArchiving:
             self.archiver.wake()
         elif self._task is not None:
             self._task.cancel()
+            self._ending = [task for task in (*self._ending, self._task) if not task.done()]
             self._task = None
 
     def _is_left_out(self) -> bool:
@@ -100,7 +102,7 @@ class LeaderArchiving:
         tasks = [task for task in (self._task, self._breaking) if task is not None]
         for task in tasks:
             task.cancel()
-        if tasks:
+        if tasks := tasks + self._ending:
             await asyncio.wait(tasks)
         self._log.close()
 

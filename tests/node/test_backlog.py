@@ -267,6 +267,26 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
     assert found.wrong == [] and found.ranges[0].first_index == lost + 1
 
 
+async def test_a_stop_waits_for_the_command_of_an_earlier_leadership(tmp_path: Path) -> None:
+    """Bug: a leader that stepped down cancelled its archiver and forgot it, before its command had ended."""
+    running = []
+
+    async def slow_to_end(*command: Any) -> Any:
+        running.append(command)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(1.0)
+            running.remove(command)
+
+    env = replace(real_env(), run_command=slow_to_end)
+    async with one_node(config_of(tmp_path, **settings(tmp_path)), env) as node:
+        await until(lambda: bool(running), "the command runs")
+        replica_of(node).raft.step_down("a test")
+        replica_of(node).pump()
+    assert running == []
+
+
 async def fill_some(node: Node) -> None:
     """Make a few sealed segments, none of them archived, and then a published snapshot."""
     await until(lambda: replica_of(node).state.archiving.on, "archiving is on")
