@@ -172,8 +172,9 @@ def test_a_client_does_not_follow_a_restore(cluster: Cluster, tmp_path: Path) ->
         neumann.sync.connect(cluster.contact) as stranger,
     ):
         db.put("restored", "k", 1)
-        cluster.stop()
         first = cluster["n1"]
+        assert first.request("GET", "/kv/restored/k").body == 1  # the majority may have been the other two
+        cluster.stop()
         first.must_admin("init-cluster", "--bootstrap", "--new-timeline", "--yes")
         first.start("--bootstrap")
         cluster.wait_serving()
