@@ -99,6 +99,11 @@ def cpu_seconds(root: int) -> float:
     return sum(_own_seconds(pid) + _ended_seconds(pid) for pid in _tree(root))
 
 
+def own_children() -> set[int]:
+    """The processes that this thread has started, and that nobody has reaped."""
+    return set(map(int, Path("/proc/thread-self/children").read_text().split()))
+
+
 def _tree(pid: int) -> list[int]:
     found = [pid]
     for parent in found:

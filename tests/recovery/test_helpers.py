@@ -15,23 +15,22 @@ import pytest
 from neumann.env import helpers, worker
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
+from neumann.format.command import encode_put
+from neumann.format.frame import Kind
 from neumann.format.table import Columns
 from neumann.recovery import replay
 from neumann.recovery.targets import parse_target
 from neumann.store.jobs import FLUSH_FRAMES, VERIFY
 from neumann.store.table_writer import write_runs
+from tests.procedures.process import own_children
 from tests.recovery.test_restore import DISK, carry_out, request
 from tests.recovery.world import Cluster, rows_in
-
-
-def children() -> set[int]:
-    return set(map(int, Path("/proc/thread-self/children").read_text().split()))
 
 
 @pytest.fixture(autouse=True)
 def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """The jobs that helpers got. They get the smallest work too, and none of them may be left over."""
-    given, submit, before = [], helpers.Helpers.submit, children()
+    given, submit, before = [], helpers.Helpers.submit, own_children()
 
     def noting(self: helpers.Helpers, function: str, params: Any) -> None:
         given.append(function)
@@ -43,7 +42,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 7)
     monkeypatch.setattr(replay, "HELPED_ROWS", 0)
     yield given
-    assert children() <= before
+    assert own_children() <= before
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -71,14 +70,23 @@ def plain_puts(tmp_path: Path) -> Cluster:
     return cluster
 
 
+def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
+    """It would write the entries behind the cut too. No condition keeps this frame from the helpers."""
+    cluster = plain_puts(tmp_path)
+    frame = cluster.write(Kind.DATA, [encode_put("cut", f"{number}", b"\x01") for number in range(10)])
+    cluster.seal()
+    carry_out(request(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
+    assert [key for table, key in rows_in(DISK, f"{tmp_path}/to") if table == "cut"] == list("0123456")
+
+
 def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
     cluster = plain_puts(tmp_path)
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/to")
-    submit, others = helpers.Helpers.submit, children()
+    submit, others = helpers.Helpers.submit, own_children()
 
     def killing(*job: Any) -> None:
         submit(*job)
-        for pid in children() - others:
+        for pid in own_children() - others:
             os.kill(pid, signal.SIGKILL)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(StorageFailed, match="run it again"):
@@ -130,6 +138,13 @@ def test_idle_work_and_one_core_take_no_helper(before: str) -> None:
     script = f"import os; from neumann.env import helpers; {before}; "
     script += "print(helpers.useful_count(helpers.RealDisk()))"
     assert subprocess.check_output([sys.executable, "-c", script]) == b"0\n"
+
+
+@pytest.mark.parametrize(("cores", "count"), [(2, 2), (64, 3)])
+def test_more_cores_take_up_to_three_helpers(cores: int, count: int) -> None:
+    script = f"import os; from neumann.env import helpers; os.sched_getaffinity = lambda _: range({cores}); "
+    script += "print(helpers.useful_count(helpers.RealDisk()))"
+    assert int(subprocess.check_output([sys.executable, "-c", script])) == count
 
 
 def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from neumann.format.special import Noop
 from neumann.store.jobs import FLUSH, MERGE
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_table
+from tests.procedures.process import own_children
 from tests.store.log import Log
 from tests.store.rows import HISTORY, Rows, in_order, live, pairs, some_rows
 
@@ -167,12 +168,11 @@ async def test_close_leaves_no_process_of_a_job_that_was_cancelled_twice(tmp_pat
     its pipes were still open when the event loop closed."""
     log = Log(HISTORY.base)
     puts(log, "a")
-    children = Path("/proc/thread-self/children")
-    jobs, before = RealJobs(), set(children.read_text().split())
+    jobs, before = RealJobs(), own_children()
     job = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log)))
     for _ in range(turns):  # while the helper starts, and after that
         await asyncio.sleep(0)
     while job.cancel():
         await asyncio.sleep(0)
     await jobs.close()
-    assert set(children.read_text().split()) <= before
+    assert own_children() <= before

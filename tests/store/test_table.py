@@ -163,7 +163,7 @@ def test_a_peek_is_cold_until_two_lookups_needed_the_block(tmp_path: Path) -> No
     assert peek(table, row) is COLD, "the first lookup decoded only its row"
     assert get(table, other) == rows[other]
     assert peek(table, row) == rows[row]
-    assert (cache.misses, cache.hits) == (2, 1)
+    assert (cache.misses, cache.hits) == (2, 1), "both gets read it, and the second one kept it"
 
 
 def test_scattered_gets_displace_no_block(tmp_path: Path) -> None:
