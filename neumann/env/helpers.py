@@ -28,7 +28,7 @@ _REMEDY = "run it again; with `taskset -c 0` before it, the command needs no hel
 
 
 def useful_count(disk: Files) -> int:
-    """How many helpers would be of use. None on one core, for work that yields to a node, or for a disk that
+    """How many helpers would be of use: 0 on one core, for work that yields to a node, or for a disk that
     other processes can't reach."""
     cores = len(os.sched_getaffinity(0))
     if cores == 1 or priority.is_idle() or not isinstance(disk, RealDisk):

@@ -1,7 +1,12 @@
-"""What a running node serves on the network: MessagePack-RPC (the first two files) and HTTP (the others).
+"""A running node serves MessagePack-RPC and HTTP.
+
+These files serve MessagePack-RPC:
 
 rpc.py        connections of clients and peers
 gathered.py   the single writes of many connections, as one run
+
+These serve HTTP:
+
 admin.py      the HTTP server itself, /admin and /health
 members.py    /admin/members, /admin/leader, /admin/rejoin
 snapshots.py  /admin/snapshots: the files of published snapshots

@@ -1,8 +1,8 @@
 """HOT PATH. The single writes of many connections, as one run.
 
 A run costs the leader much the same whether it has one write or a hundred. So writes that come alone wait for
-the end of the event loop's turn, and go to the node together. Their answers are those that each would have
-got by itself; a test compares them.
+the end of the event loop's turn, and go to the node together. Each gets the answer that it would get alone,
+and a test compares the two ways. Only a full queue refuses them all together.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """What helper processes do for the store: flush, merge and verify (env/worker.py calls them by name).
 
-A job gets plain values and the disk, writes one table under its digest, and returns its TableRef. It may run
-again at any time: a job that died leaves only a temporary file, which the next one replaces. A full disk
-raises DiskFull, any other disk error OSError.
+A job gets plain values and the disk. A flush or a merge writes one table under its digest, and returns its
+TableRef. It may run again at any time: a job that died leaves only a temporary file, which the next one
+replaces. A full disk raises DiskFull, any other disk error OSError.
 """
 
 from __future__ import annotations
