@@ -4,8 +4,8 @@ A caller is a node, which proves itself by its certificate, or has a token with 
 route and each RPC method names the role that it needs. Where nothing is asked for a credential, a caller
 without one may do everything that needs no certificate.
 
-HTTP asks for a token as soon as the configuration has one. Port 7878 asks with `tls = "require"`. On the way
-there, with `accept` and `prefer`, connections that `require` would refuse are counted by host.
+HTTP asks for a token as soon as a token file is configured. Port 7878 asks with `tls = "require"`. On
+the way there, with `accept` and `prefer`, connections that `require` would refuse are counted by host.
 """
 
 from __future__ import annotations
@@ -73,6 +73,8 @@ class Loaded(NamedTuple):
 
     tokens: Mapping[str, Caller]
     certificates: Certificates
+    requires_token: bool = False
+    """A token file is configured. It may hold no token: then no token is valid."""
 
 
 OPEN = Loaded({}, Certificates())
@@ -86,7 +88,8 @@ def load(files: Files, config: Config) -> Loaded:
         callers[_digest(_read_token(files, security.token_file))] = Caller("token_file", ROLES["operate"])
     if security.tokens_file:
         callers |= _read_tokens(files, security.tokens_file)
-    return Loaded(callers, load_certificates(security, config.node.id))
+    requires_token = bool(security.token_file or security.tokens_file)
+    return Loaded(callers, load_certificates(security, config.node.id), requires_token)
 
 
 class Access:
@@ -150,7 +153,7 @@ class Access:
 
     def asks_http(self) -> bool:
         """Whether an HTTP request needs a credential."""
-        return self.is_closed or bool(self._loaded.tokens)
+        return self.is_closed or self._loaded.requires_token
 
 
 def allows(caller: Caller, role: str) -> bool:

@@ -316,6 +316,28 @@ async def test_a_revoked_token_ends_on_an_open_connection(closed):
             await store.put("t", "k", 2)
 
 
+@pytest.mark.parametrize("content", ["", "# no tokens yet\n"])
+async def test_a_tokens_file_without_tokens_keeps_http_closed(node_config, tmp_path, content):
+    """Bug: revoking the last token, or starting with an empty file, opened HTTP to everyone."""
+    tokens = tmp_path / "tokens"
+    tokens.write_text(content)
+    config = replace(node_config, security=SecurityConfig(tokens_file=str(tokens)))
+    url = f"http://{config.node.admin_listen}/kv/t/k"
+    async with serving(config, {}, tmp_path) as served, aiohttp.ClientSession() as session:
+
+        async def put(token=""):
+            async with session.put(url, data="1", headers={"Authorization": f"Bearer {token}"}) as response:
+                return response.status
+
+        assert await put() == 401
+        token = run("token-create", "app", "write", "--tokens-file", str(tokens)).split()[1]
+        read_again(served)
+        assert (await put(token), await put()) == (200, 401)
+        tokens.write_text(content)
+        read_again(served)
+        assert (await put(token), await put()) == (401, 401)
+
+
 async def test_a_revoked_token_ends_a_stream(closed):
     """Bug: a watcher over HTTP got every later change."""
     url = f"https://{closed.config.node.admin_listen}/kv/t"
