@@ -31,8 +31,7 @@ from neumann.config import split_address
 from neumann.env.tls import Credentials
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
-from neumann.format.command import Command
-from neumann.format.limits import FEATURE_LEVEL
+from neumann.format.command import EXPIRY_LEVEL, Command
 from neumann.machine.outcome import Outcome, index_of
 from neumann.query.statement import Params, QueryResult
 
@@ -141,7 +140,7 @@ class Client(Store):
         return rows, cursor
 
     async def _feature_level(self) -> int:
-        if self._level < FEATURE_LEVEL:  # it rises when the last node is upgraded
+        if self._level < EXPIRY_LEVEL:  # it rises when the last node is upgraded
             hello = await self._call("hello", self._cluster.greeting(), repeatable=True)
             self._level = hello.get("feature_level", 1)
         return self._level

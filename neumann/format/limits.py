@@ -40,7 +40,7 @@ SESSION_SERIALS_MAX = 128
 TERM_GAPS_MAX = 64
 """How many gaps between terms the state remembers, to know later when the cluster stood still."""
 
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 """The newest feature level that this release writes and reads (docs/format.md, "Versions")."""
 
 LINES_END_LEVEL = 2

@@ -216,7 +216,7 @@ def test_numbers_in_the_prose() -> None:
     assert "and 16." in section("Sorted table") and table.ROW_WEIGHT == 16
     assert "It covers 64 blocks" in section("Sorted table") and table.FILTER_BLOCKS == 64
     assert "is 1." in section("RPC") and rpc.PROTOCOL_VERSION == 1
-    assert "level 2, and reads" in section("Versions") and limits.FEATURE_LEVEL == 2
+    assert "level 3, and reads" in section("Versions") and limits.FEATURE_LEVEL == 3
     for name in (
         *names.OURS,
         names.IDENTITY,
