@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, Self
 
 from neumann.client import Store
-from neumann.client.rows import WATCH_S
+from neumann.client.watch import WATCH_S
 from neumann.config import Config
 from neumann.env import real_env
 from neumann.errors import Unavailable

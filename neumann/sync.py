@@ -14,16 +14,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import contextmanager
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row
+from neumann.client.blocking import LocksAndWatches
 from neumann.embedded import EmbeddedStore
 from neumann.env.loop_thread import LoopThread
 from neumann.errors import Unavailable
 
-__all__ = ["Check", "Delete", "Extend", "Put", "Row", "Store", "connect", "open"]
+__all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,11 +43,11 @@ def _blocking(
     return run
 
 
-class Store:
+class Store(LocksAndWatches):
     """A neumann.Store without asyncio. Made by `open` and `connect`; a context manager."""
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
-        self._store = store
+        self._store: EmbeddedStore | Client = store
         self._thread: LoopThread | None = None
         self._of_parent: LoopThread | None = None  # keeps its loop from being deleted in a forked child
 
@@ -103,26 +103,6 @@ class Store:
         while taken := self._run(_take(rows)):
             yield from taken
 
-    def watch(
-        self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
-    ) -> Iterator[Change]:
-        """Each put and delete in a table, once and in order; see neumann.Store.watch. Waits for the next
-        one."""
-        changes = self._store.watch(table, prefix=prefix, since=since, with_rows=with_rows)
-        while (change := self._run(_next(changes))) is not None:
-            yield change
-
-    @contextmanager
-    def lock(self, name: str, *, ttl: float = 10.0) -> Iterator[Held]:
-        """See neumann.Store.lock. Nobody can interrupt this thread: if the lock is lost, the end of the block
-        raises LockLost."""
-        lock = self._store.lock(name, ttl=ttl)
-        held = self._run(lock.__aenter__())
-        try:
-            yield held
-        finally:
-            self._run(lock.__aexit__(None, None, None))
-
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         if self._thread is None:
             work.close()
@@ -165,7 +145,3 @@ async def _take(rows: AsyncIterator[Row]) -> list[Row]:
         if len(taken) == _ROWS_A_TURN:
             break
     return taken
-
-
-async def _next(changes: AsyncIterator[Change]) -> Change | None:
-    return await anext(changes, None)

@@ -4,8 +4,10 @@ client.py   repeats requests until they are done
 contact.py  finds the leader
 session.py  makes it safe to repeat a write
 link.py     one connection
-rows.py     rows, operations, watching
+rows.py     rows and operations
+watch.py    watches
 locks.py    locks
+blocking.py locks and watches for neumann.sync
 store.py    the base of this store and of the embedded one
 """
 
@@ -13,8 +15,9 @@ from __future__ import annotations
 
 from neumann.client.client import Client
 from neumann.client.locks import Held
-from neumann.client.rows import Change, Check, Delete, Extend, Put, Row, batch_of, condition
+from neumann.client.rows import Check, Delete, Extend, Put, Row, batch_of, condition
 from neumann.client.store import Store
+from neumann.client.watch import Change
 
 __all__ = [
     "Change",

@@ -24,9 +24,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Self, cast
 
 from neumann.client.contact import Cluster, Contact
-from neumann.client.rows import WATCH_S
 from neumann.client.session import Session
 from neumann.client.store import Store
+from neumann.client.watch import WATCH_S
 from neumann.config import split_address
 from neumann.env.tls import Credentials
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable

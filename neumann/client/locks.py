@@ -16,7 +16,8 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 
-from neumann.client.rows import Check, Extend, Rows
+from neumann.client.rows import Check, Extend
+from neumann.client.watch import Watchable
 from neumann.errors import (
     BadInput,
     Compacted,
@@ -45,7 +46,7 @@ class Held(NamedTuple):
 
 
 @asynccontextmanager
-async def hold(store: Rows, name: str, ttl: float) -> AsyncIterator[Held]:
+async def hold(store: Watchable, name: str, ttl: float) -> AsyncIterator[Held]:
     """See Store.lock."""
     if not is_number(ttl) or not ttl >= TTL_S_MIN:
         raise BadInput(
@@ -73,7 +74,7 @@ async def hold(store: Rows, name: str, ttl: float) -> AsyncIterator[Held]:
         raise LockLost(f"the lock {name} was lost: it could not be renewed for {ttl:g} s")
 
 
-async def _take(store: Rows, name: str, ttl: float) -> tuple[Held, float]:
+async def _take(store: Watchable, name: str, ttl: float) -> tuple[Held, float]:
     """Wait for the lock. Returns it, and a time before which it was not written."""
     while True:
         begun_s = asyncio.get_running_loop().time()
@@ -85,7 +86,7 @@ async def _take(store: Rows, name: str, ttl: float) -> tuple[Held, float]:
                 await _wait_until_free(store, name)
 
 
-async def _wait_until_free(store: Rows, name: str) -> None:
+async def _wait_until_free(store: Watchable, name: str) -> None:
     index = await store.index()
     if await store.get(TABLE, name) is None:
         return
@@ -95,7 +96,9 @@ async def _wait_until_free(store: Rows, name: str) -> None:
                 return
 
 
-async def _renew(store: Rows, held: Held, ttl: float, renewed_s: float, holder: asyncio.Task[object]) -> None:
+async def _renew(
+    store: Watchable, held: Held, ttl: float, renewed_s: float, holder: asyncio.Task[object]
+) -> None:
     """Renew the time until this is cancelled. If it fails for `ttl`, or somebody took the lock away, cancel
     the holder."""
     loop = asyncio.get_running_loop()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 
 from neumann.client.locks import Held, hold
-from neumann.client.rows import Rows
+from neumann.client.watch import Watchable
 
 
-class Store(Rows):
+class Store(Watchable):
     """Rows and locks. Errors are the classes of errors.py."""
 
     def lock(self, name: str, *, ttl: float = 10.0) -> AbstractAsyncContextManager[Held]:
