@@ -9,8 +9,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import errno
 import gc
+import importlib
 import json
 import logging
 import os
@@ -19,26 +19,24 @@ import shlex
 import signal
 import socket
 import sys
-import traceback
 from dataclasses import replace
-from typing import Any, NoReturn, TextIO
+from typing import NoReturn, TextIO
 
 import uvloop
 
 from neumann import __version__
 from neumann.archive.sources import place
 from neumann.cli import extras, output, security, settings
-from neumann.config import Config, LogConfig, split_address, unknown_names
+from neumann.config import Config, LogConfig, unknown_names
 from neumann.env import real_env
-from neumann.env.disk import RealDisk
 from neumann.env.programs import Programs, admin_command
 from neumann.env.tls import tls_of
-from neumann.errors import BadInput, ConfigError, InUse, NeumannError, StorageFailed
+from neumann.errors import BadInput, NeumannError, StorageFailed
 from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.node import startup
 from neumann.node.formation import Formation
-from neumann.node.node import Node
+from neumann.server.running import running
 
 log = logging.getLogger("neumann")
 
@@ -190,27 +188,14 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_wanted.set)
     with extras.needed("neumann", "server"):
-        from neumann.server import access, admin, protection, reload, rpc
-    _check_ports(config)
-    guard = access.Access(access.load(RealDisk(), config))
+        importlib.import_module("neumann.server.admin")
     for line in security.careless(config):
         log.warning("%s", line)
-    async with contextlib.AsyncExitStack() as stack:
-        node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
-        stack.push_async_callback(node.stop)
-        watch_callbacks(node)
-        rpc_server = await rpc.serve(node, config.node.listen, guard)
-        stack.push_async_callback(rpc_server.close)
-        reloading = reload.Reload(node, config, source, guard)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reloading.on_sighup)
+    programs = Programs(source.environ)
+    async with running(config, bootstrap=bootstrap, settings=source, programs=programs) as server:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, server.reload.on_sighup)
         if reload_wanted.is_set():
-            reloading.on_sighup()
-        programs = Programs(source.environ)
-        admin_server = await admin.serve(node, config, reloading, programs)
-        stack.push_async_callback(admin_server.close)
-        protecting = protection.Protection(node, programs)
-        protecting.start()
-        stack.push_async_callback(protecting.close)
+            server.reload.on_sighup()
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
@@ -221,9 +206,7 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
             f"data {own.data_dir}\n",
         )
         _tell_systemd()
-        await _stop_or_failure(stop, node)
-        await protecting.finish_tail()
-        await node.hand_over()
+        await server.until(stop)
 
 
 def _tell_systemd() -> None:
@@ -232,35 +215,6 @@ def _tell_systemd() -> None:
     if place:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
             notify.sendto(b"READY=1", place.replace("@", "\0", 1) if place[0] == "@" else place)
-
-
-def watch_callbacks(node: Node) -> None:
-    """End the node after an error that one of its callbacks did not handle: its state may be wrong.
-
-    The next start reads the state from disk. Errors in callbacks of other code are only logged.
-    """
-
-    def unhandled(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        loop.default_exception_handler(context)
-        error = context.get("exception")
-        if "handle" in context and isinstance(error, Exception) and _is_ours(error):
-            node.fail(error)
-
-    asyncio.get_running_loop().set_exception_handler(unhandled)
-
-
-def _is_ours(error: Exception) -> bool:
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return any(str(frame.f_globals.get("__name__")).startswith("neumann.") for frame in frames)
-
-
-async def _stop_or_failure(stop: asyncio.Event, node: Node) -> None:
-    """Wait for a signal. If the node ends by itself, raise its error."""
-    node.failed.add_done_callback(lambda _: stop.set())
-    await stop.wait()
-    if node.failed.done():
-        error = node.failed.result()
-        raise error if isinstance(error, NeumannError) else NeumannError(f"the node ended: {error!r}")
 
 
 async def _explain(config: Config, bootstrap: bool) -> None:
@@ -301,27 +255,6 @@ def _answer_text(answer: startup.Answer) -> str:
     timeline = f" on timeline {answer.history.timeline}" if answer.history else ""
     leader = f", leader {answer.leader}" if answer.leader else ", no leader"
     return f"{'has a vote' if answer.vote else 'no vote'}{timeline}{leader}"
-
-
-def _check_ports(config: Config) -> None:
-    """Check both ports before anything on disk changes. InUse for a taken port, ConfigError for a bad
-    address."""
-    for key, address in (("listen", config.node.listen), ("admin_listen", config.node.admin_listen)):
-        host, port = split_address(address)
-        try:
-            family, kind, protocol, _, target = socket.getaddrinfo(
-                host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-            )[0]
-            with socket.socket(family, kind, protocol) as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind(target)
-        except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                raise InUse(
-                    f"node.{key}: {address} is in use by another process",
-                    remedy="stop that process, or choose another port",
-                ) from error
-            raise ConfigError(f"node.{key}: can't listen on {address}: {error.strerror}") from error
 
 
 # --- the log -------------------------------------------------------------------------------------

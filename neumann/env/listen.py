@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from neumann.config import split_address
 from neumann.env.tls import Tls
+from neumann.errors import ConfigError, InUse
 
 _PLACES_MIN, _PLACES_MAX = 16, 256
 _ENTERING_S, _ENTERING_S_MIN = 10.0, 0.25
@@ -111,6 +112,25 @@ class Listener:
         except BaseException:
             accepted.close()
             raise
+
+
+def check_bindable(key: str, address: str) -> None:
+    """Raise InUse if the port is taken, or ConfigError for an unusable address. `key` names the setting."""
+    host, port = split_address(address)
+    try:
+        family, kind, protocol, _, target = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
+        with socket.socket(family, kind, protocol) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(target)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise InUse(
+                f"{key}: {address} is in use by another process",
+                remedy="stop that process, or choose another port",
+            ) from error
+        raise ConfigError(f"{key}: can't listen on {address}: {error.strerror}") from error
 
 
 async def _first_byte(accepted: socket.socket) -> bytes:

@@ -1,5 +1,7 @@
 """A running node serves MessagePack-RPC and HTTP.
 
+running.py    starts and stops a node with its servers
+
 These files serve MessagePack-RPC:
 
 rpc.py        connections of clients and peers

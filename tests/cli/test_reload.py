@@ -145,8 +145,9 @@ def test_a_signal_while_it_starts_is_remembered(tmp_path: Path, monkeypatch: pyt
         f"""#!{sys.executable}
 import os, signal
 from neumann.cli import server
+from neumann.node.node import Node
 
-start = server.Node.start
+start = Node.start
 
 async def signalled(*words, **named):
     with open(os.environ["CHANGES"], "a") as config:
@@ -154,7 +155,7 @@ async def signalled(*words, **named):
     os.kill(os.getpid(), signal.SIGHUP)
     return await start(*words, **named)
 
-server.Node.start = signalled
+Node.start = signalled
 server.main()
 """
     )

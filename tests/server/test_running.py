@@ -1,4 +1,4 @@
-"""Errors that end the server program."""
+"""Errors that fail a running node."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli import server
 from neumann.errors import NeumannError
 from neumann.format.message import Envelope, VoteRequest, encode
+from neumann.server.running import watch_callbacks
 from tests.node.nodes import config_of, one_node, put, until
 
 
@@ -18,7 +18,7 @@ async def test_an_error_that_nobody_handled_ends_the_node(
 ) -> None:
     """Bug: the event loop only logged the error, and the node went on with a state that might be wrong."""
     async with one_node(config_of(tmp_path)) as node:
-        server.watch_callbacks(node)
+        watch_callbacks(node)
         assert node.replica is not None
 
         def raises(**_: object) -> None:
@@ -34,7 +34,7 @@ async def test_an_error_that_nobody_handled_ends_the_node(
 
 async def test_errors_in_other_callbacks_do_not_end_the_node(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        server.watch_callbacks(node)
+        watch_callbacks(node)
         asyncio.get_running_loop().call_soon(int, "no number")
         await node.write(put("a"))
         assert not node.failed.done()

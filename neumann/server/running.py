@@ -1,0 +1,99 @@
+"""Runs one node with its servers. The `neumann` program and an embedded store's node process both use this.
+
+Flags, signals, logging, resource limits and the garbage collector belong to the calling program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import traceback
+from collections.abc import AsyncIterator
+from typing import Any, NamedTuple
+
+from neumann.config import Config
+from neumann.env import real_env
+from neumann.env.disk import RealDisk
+from neumann.env.listen import check_bindable
+from neumann.env.programs import Programs
+from neumann.errors import NeumannError
+from neumann.node.node import Node
+from neumann.server import access, protection, rpc
+from neumann.server.reload import Reload, Settings
+
+
+class Running(NamedTuple):
+    """A started node and its RPC server."""
+
+    node: Node
+    rpc: rpc.RpcServer
+    reload: Reload
+
+    async def until(self, stop: asyncio.Event) -> None:
+        """Wait for `stop`. If the node fails first, raise its error."""
+        self.node.failed.add_done_callback(lambda _: stop.set())
+        await stop.wait()
+        if self.node.failed.done():
+            error = self.node.failed.result()
+            raise error if isinstance(error, NeumannError) else NeumannError(f"the node failed: {error!r}")
+
+
+@contextlib.asynccontextmanager
+async def running(
+    config: Config,
+    *,
+    bootstrap: bool = False,
+    settings: Settings | None = None,
+    programs: Programs | None = None,
+) -> AsyncIterator[Running]:
+    """Start the node, its servers and its protection, and stop them in reverse order.
+
+    An empty address means no port. `settings` is the source for a reload. When the block ends normally, the
+    node uploads the tail of its log and hands over leadership. The node needs the event loop for itself: it
+    installs the loop's exception handler.
+    """
+    own, programs = config.node, programs or Programs()
+    for key, address in (("listen", own.listen), ("admin_listen", own.admin_listen)):
+        if address:  # before anything on disk changes
+            check_bindable(f"node.{key}", address)
+    guard = access.Access(access.load(RealDisk(), config))
+    async with contextlib.AsyncExitStack() as stack:
+        node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
+        stack.push_async_callback(node.stop)
+        watch_callbacks(node)
+        rpc_server = rpc.RpcServer(node, guard)
+        stack.push_async_callback(rpc_server.close)
+        if own.listen:
+            await rpc_server.listen(own.listen)
+        reload = Reload(node, config, settings, guard)
+        if own.admin_listen:
+            from neumann.server import admin  # needs the extra `server`
+
+            admin_server = await admin.serve(node, config, reload, programs)
+            stack.push_async_callback(admin_server.close)
+        protecting = protection.Protection(node, programs)
+        protecting.start()
+        stack.push_async_callback(protecting.close)
+        yield Running(node, rpc_server, reload)
+        await protecting.finish_tail()
+        await node.hand_over()
+
+
+def watch_callbacks(node: Node) -> None:
+    """Fail the node after an unhandled error in one of its callbacks, because its state may be wrong.
+
+    The next start reads the state from disk. Errors in callbacks of other code are only logged.
+    """
+
+    def unhandled(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        loop.default_exception_handler(context)
+        error = context.get("exception")
+        if "handle" in context and isinstance(error, Exception) and _is_ours(error):
+            node.fail(error)
+
+    asyncio.get_running_loop().set_exception_handler(unhandled)
+
+
+def _is_ours(error: Exception) -> bool:
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return any(str(frame.f_globals.get("__name__")).startswith("neumann.") for frame in frames)
