@@ -33,7 +33,7 @@ LAYERS = (
     ("node",),
     ("replica",),
     ("upkeep",),
-    ("query",),
+    ("query", "checks", "transfer"),
     ("backup",),
     ("recovery",),
     ("archive",),

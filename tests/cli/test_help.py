@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from neumann.checks.directory import verify_directory
 from neumann.cli import output
-from neumann.cli.checks.fsck import verify_directory
 from neumann.cli.verbs import COMPLETION_VARIABLE, HEADINGS, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState

@@ -10,7 +10,7 @@ from collections import Counter
 from enum import Enum
 from typing import NamedTuple
 
-from neumann.cli.checks.fsck import verify_directory
+from neumann.checks.directory import verify_directory
 from neumann.config import Config
 from neumann.env.files import read_file
 from neumann.errors import NeumannError

@@ -16,9 +16,9 @@ import click
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.rows import many
-from neumann.cli.rows.records import Reading, Record, decoded, read
 from neumann.errors import BadInput, ConditionFailed, NeumannError
 from neumann.format import command, limits, values
+from neumann.transfer.records import Reading, Record, decoded, read
 
 _BATCH_BYTES = 1024 * 1024
 _LARGEST = command.Limits(limits.KEY_BYTES_MAX, limits.VALUE_BYTES_MAX, limits.BATCH_ROWS_MAX)

@@ -9,12 +9,11 @@ read a second time. `Report.not_read` names what was not read.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neumann.cli.output import Advance
 from neumann.env.doors import Disk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, FormatTooNew, NotFound
@@ -33,6 +32,8 @@ from neumann.store.table_reader import Table
 from neumann.wal.scan import scan, used_bytes
 from neumann.wal.segment import Segment
 from neumann.wal.verify import verify_segment
+
+Advance = Callable[[int, int], None]
 
 _REMEDY_MEMBER = (
     "neumann-admin rejoin on this node fetches a good copy from the cluster; "

@@ -1,0 +1,1 @@
+"""Import and export of rows as JSON Lines or CSV."""
