@@ -161,6 +161,9 @@ class _Group(click.Group):
     too."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:  # click's own handling differs between 8.1 and 8.2
+            click.echo(ctx.get_help())
+            ctx.exit(BadInput.exit_code)
         common = {
             option: param.is_flag
             for param in completion[0].params
@@ -222,9 +225,6 @@ def run() -> None:
         sys.exit(group.main(prog_name=PROGRAM, standalone_mode=False) or 0)
     except NeumannError as error:
         _end(error)
-    except click.exceptions.NoArgsIsHelpError as error:
-        sys.stdout.write(error.format_message() + "\n")
-        sys.exit(BadInput.exit_code)
     except click.UsageError as error:
         hint = f"{error.ctx.command_path} --help" if error.ctx else "neumann-admin --help"
         _end(BadInput(error.format_message().rstrip("."), remedy=f"see {hint}"))

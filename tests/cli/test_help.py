@@ -204,3 +204,15 @@ def test_verify_checksums_tells_how_far_it_is(server: Server, archived: Path) ->
     verify_directory(RealDisk(), str(server.data_dir), lambda done, of: told.append((done, of)))
     assert told == sorted(told) and told[-1][0] > 0
     assert {of for _, of in told} == {told[0][1]} != {0}
+
+
+@pytest.mark.parametrize(("words", "code"), [((), 2), (("token-create", "x", "read"), 0)])
+def test_no_class_of_a_newer_click_is_needed(words, code):
+    """Click 8.1 has no NoArgsIsHelpError, and every command crashed on its way out."""
+    program = (
+        "import click; vars(click.exceptions).pop('NoArgsIsHelpError', None); "
+        "from neumann.cli.admin import main; main()"
+    )
+    done = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, text=True)
+    assert (done.returncode, "Traceback" in done.stderr) == (code, False)
+    assert done.stdout
