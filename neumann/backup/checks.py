@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.backup.repository import CHECK, Repository
+from neumann.backup.repository import CHECK, RepositoryFiles
 from neumann.errors import Corrupt
 from neumann.format.times import time_text
 
@@ -35,12 +35,12 @@ class Check(NamedTuple):
     rpo_s: float | None = None
 
 
-def write_check(repository: Repository, check: Check) -> None:
+def write_check(repository: RepositoryFiles, check: Check) -> None:
     """Record it."""
     repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
 
 
-def read_checks(repository: Repository) -> list[Check]:
+def read_checks(repository: RepositoryFiles) -> list[Check]:
     """All of them, the newest first."""
     try:
         found = [Check(**record) for record in repository.read_records(CHECK).values()]

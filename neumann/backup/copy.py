@@ -16,7 +16,7 @@ from neumann.archive.push import push
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.extent import note_log
-from neumann.backup.repository import BACKUP, COPY, PIN, Backup, Repository
+from neumann.backup.repository import BACKUP, COPY, PIN, Backup, RepositoryFiles
 from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file, size_of
 from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound
@@ -43,7 +43,10 @@ class Copied(NamedTuple):
 
 
 def copy(
-    source: Repository, target: Repository, clock: Callable[[], int], progress: Progress | None = None
+    source: RepositoryFiles,
+    target: RepositoryFiles,
+    clock: Callable[[], int],
+    progress: Progress | None = None,
 ) -> Copied:
     """Copy what the target lacks. WrongHistory if it is another cluster's."""
     if source.place == target.place:
@@ -83,7 +86,7 @@ def copy(
     return Copied([name for name in log if name in copied], brought, moved_bytes, newest, wrong)
 
 
-def _missing_log(source: Repository, target: Repository) -> list[str]:
+def _missing_log(source: RepositoryFiles, target: RepositoryFiles) -> list[str]:
     """Histories and segments that the target lacks, or has in another size; the histories first. Also those
     of which a killed copy left something: another push removes that."""
     here, there = f"{source.place}/{names.WAL}", f"{target.place}/{names.WAL}"
@@ -101,7 +104,7 @@ def _missing_log(source: Repository, target: Repository) -> list[str]:
     ]
 
 
-def _copy_pins(source: Repository, target: Repository, backups: set[str]) -> None:
+def _copy_pins(source: RepositoryFiles, target: RepositoryFiles, backups: set[str]) -> None:
     """Pin these backups there for at least as long as here."""
     there = inventory.read_pins(target)
     for name, until_ns in inventory.read_pins(source).items():
@@ -109,7 +112,7 @@ def _copy_pins(source: Repository, target: Repository, backups: set[str]) -> Non
             target.write_record(PIN, name, pin)
 
 
-def _copy_backup(source: Repository, target: Repository, backup: Backup, now_ns: int) -> int:
+def _copy_backup(source: RepositoryFiles, target: RepositoryFiles, backup: Backup, now_ns: int) -> int:
     """Returns the number of bytes that were moved. The target counts the backup as verified."""
     path = backup.published.path
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
@@ -125,7 +128,7 @@ def _copy_backup(source: Repository, target: Repository, backup: Backup, now_ns:
 class _Tables:
     """The tables of a backup by their names, wherever they are in its repository."""
 
-    def __init__(self, repository: Repository, directory: str) -> None:
+    def __init__(self, repository: RepositoryFiles, directory: str) -> None:
         self._files = repository.files
         self._directory = directory
 

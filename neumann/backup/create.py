@@ -12,7 +12,7 @@ import posixpath
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from neumann.backup.repository import BEGUN, CONDEMNED, Repository
+from neumann.backup.repository import BEGUN, CONDEMNED, RepositoryFiles
 from neumann.backup.tables import copy_table
 from neumann.env.doors import Files, Openable
 from neumann.errors import Corrupt, WrongHistory
@@ -42,7 +42,9 @@ class Source(NamedTuple):
     files: Openable
 
 
-def create(repository: Repository, source: Source, now_ns: int, progress: Progress | None = None) -> Copied:
+def create(
+    repository: RepositoryFiles, source: Source, now_ns: int, progress: Progress | None = None
+) -> Copied:
     """Copy the snapshot. WrongHistory if the repository is another cluster's, Corrupt if a table is damaged
     on the node or comes back changed from the repository."""
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
@@ -62,7 +64,7 @@ def create(repository: Repository, source: Source, now_ns: int, progress: Progre
     return Copied(manifest, work.moved, work.size)
 
 
-def check_owner(repository: Repository, manifest: Manifest) -> None:
+def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
     """WrongHistory if there are backups of another cluster, or another backup under this id."""
     own = manifest.history.cluster_id
     for backup in repository.backups(with_records=False):
@@ -79,7 +81,7 @@ def check_owner(repository: Repository, manifest: Manifest) -> None:
             raise WrongHistory(f"{backup.published.path} is another backup", remedy="make a new one")
 
 
-def remove_leftovers(repository: Repository, now_ns: int) -> list[str]:
+def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
     """Remove what killed writers left more than a day ago; return the paths. Tables in `tables/` are left to
     `expire`."""
     removed = []
@@ -105,7 +107,7 @@ class _Work:
     """One backup on its way."""
 
     def __init__(
-        self, repository: Repository, source: Source, manifest: Manifest, progress: Progress | None
+        self, repository: RepositoryFiles, source: Source, manifest: Manifest, progress: Progress | None
     ) -> None:
         self.directory = f"{names.SNAPSHOTS}/{manifest.snapshot_id}"
         self.moved = 0
@@ -178,7 +180,9 @@ class _Work:
             file.close()
 
 
-def _find(repository: Repository, refs: Iterable[TableRef], condemned: frozenset[str]) -> dict[TableRef, str]:
+def _find(
+    repository: RepositoryFiles, refs: Iterable[TableRef], condemned: frozenset[str]
+) -> dict[TableRef, str]:
     """The paths of the tables that are in the repository already. Each is opened: an empty, short or foreign
     file is no table, and is brought again."""
     wanted = {names.table_name(ref.digest): ref for ref in refs}
@@ -195,7 +199,7 @@ def _find(repository: Repository, refs: Iterable[TableRef], condemned: frozenset
     return found
 
 
-def _directories(repository: Repository) -> list[str]:
+def _directories(repository: RepositoryFiles) -> list[str]:
     """Where tables may be: in a store `tables/`, else every backup, the newest first."""
     if repository.is_store:
         return [names.TABLES]

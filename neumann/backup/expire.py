@@ -20,7 +20,7 @@ from neumann.backup import inventory, policy
 from neumann.backup.extent import forget_log
 from neumann.backup.inventory import Inventory
 from neumann.backup.policy import DAY_NS, Keep, Plan
-from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, PIN, Repository
+from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, PIN, RepositoryFiles
 from neumann.errors import Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
@@ -46,7 +46,7 @@ class Expiry(NamedTuple):
     old_records: tuple[str, ...]
 
 
-def prepare(repository: Repository, found: Inventory, keep: Keep, now_ns: int) -> Expiry:
+def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: int) -> Expiry:
     """What `carry_out` would do now. Changes nothing."""
     plan = policy.plan(found.facts, keep)
     due: set[str] = set()
@@ -74,7 +74,7 @@ def prepare(repository: Repository, found: Inventory, keep: Keep, now_ns: int) -
 
 
 def carry_out(
-    repository: Repository,
+    repository: RepositoryFiles,
     expiry: Expiry,
     keep: Keep,
     clock: Callable[[], int],
@@ -114,14 +114,18 @@ def carry_out(
     return deleted
 
 
-def _deletes(repository: Repository, found: Inventory, plan: Plan, due: set[str], now_ns: int) -> list[str]:
+def _deletes(
+    repository: RepositoryFiles, found: Inventory, plan: Plan, due: set[str], now_ns: int
+) -> list[str]:
     """Which of the paths that are `due` can be deleted now. A table goes after the last backup with it."""
     going = [path for path in plan.going if path in due]
     tables = _unneeded_tables(repository, found, set(going), now_ns)
     return [*going, *(path for path in tables if path in due)]
 
 
-def _unneeded_tables(repository: Repository, found: Inventory, going: set[str], now_ns: int) -> list[str]:
+def _unneeded_tables(
+    repository: RepositoryFiles, found: Inventory, going: set[str], now_ns: int
+) -> list[str]:
     """The common tables that no backup names but those that go. None if a manifest can't be read."""
     listed = repository.files.list(f"{repository.place}/{names.TABLES}")
     if not listed:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from neumann.backup.repository import LOG, Repository
+from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ArchiveGap
 from neumann.format import names
 
@@ -17,12 +17,12 @@ _NAME = "extent"
 _REMEDY = "copy it there again from a node or another copy; `wal-list` says what can be restored without it"
 
 
-def note_log(repository: Repository) -> None:
+def note_log(repository: RepositoryFiles) -> None:
     """Remember the log that is there now."""
     repository.write_record(LOG, _NAME, _extents(repository))
 
 
-def forget_log(repository: Repository, going: Collection[str]) -> None:
+def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
     known: dict[str, list[str]] = repository.read_record(LOG, _NAME)
@@ -37,7 +37,7 @@ def forget_log(repository: Repository, going: Collection[str]) -> None:
         repository.write_record(LOG, _NAME, ends)
 
 
-def missing_log(repository: Repository) -> Iterator[ArchiveGap]:
+def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
     """An error for each beginning or end of a log that has gone since `note_log`."""
     now = _extents(repository)
     for timeline, (first, last) in repository.read_record(LOG, _NAME).items():
@@ -52,7 +52,7 @@ def missing_log(repository: Repository) -> Iterator[ArchiveGap]:
             yield ArchiveGap(f"{where}: {timeline} had {last}, and that file is gone", remedy=_REMEDY)
 
 
-def _extents(repository: Repository, without: Collection[str] = ()) -> dict[str, list[str]]:
+def _extents(repository: RepositoryFiles, without: Collection[str] = ()) -> dict[str, list[str]]:
     """The names of the first and the last segment of each timeline."""
     found: dict[str, list[str]] = {}
     for name in repository.files.list(f"{repository.place}/{names.WAL}"):  # in order

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log
 from neumann.backup.policy import BackupFact, Facts, Line, SegmentFact
-from neumann.backup.repository import PIN, Backup, Repository
+from neumann.backup.repository import PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -32,7 +32,7 @@ class Inventory(NamedTuple):
     facts: Facts
 
 
-def take(repository: Repository, running: str = "", catalog: Catalog | None = None) -> Inventory:
+def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None = None) -> Inventory:
     """Look at everything. `running` is the timeline of a cluster that runs, "" if that is unknown.
 
     NotFound for an empty repository, WrongHistory if it has files of two clusters.
@@ -67,7 +67,7 @@ def take(repository: Repository, running: str = "", catalog: Catalog | None = No
     )
 
 
-def name_of(repository: Repository, backup: Backup) -> str:
+def name_of(repository: RepositoryFiles, backup: Backup) -> str:
     """The backup's directory in the repository, which the policy takes for its name."""
     return backup.published.path.removeprefix(f"{repository.place}/")
 
@@ -111,7 +111,7 @@ def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
 
 
 def _backup_facts(
-    repository: Repository, backups: Sequence[Backup], checks: list[Check], own: Timeline
+    repository: RepositoryFiles, backups: Sequence[Backup], checks: list[Check], own: Timeline
 ) -> list[BackupFact]:
     pins, good = read_pins(repository), verified(checks)
     found = []
@@ -139,7 +139,7 @@ def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
     return min(times, default=0)
 
 
-def read_pins(repository: Repository) -> dict[str, int]:
+def read_pins(repository: RepositoryFiles) -> dict[str, int]:
     """Until when each pinned backup stays, by its id."""
     pins: Mapping[str, Mapping[str, str | None]] = repository.read_records(PIN)
     return {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in pins.items()}

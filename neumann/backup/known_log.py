@@ -14,7 +14,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.backup.repository import LOG, Repository
+from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SegmentHeader
@@ -26,14 +26,14 @@ _PACKED_BYTES_MAX = 23 * 1024 * 1024
 """A record may have 32 MiB, with base64. That is room for the newest 200,000 segments."""
 
 
-def open_log(repository: Repository) -> Catalog:
+def open_log(repository: RepositoryFiles) -> Catalog:
     """The log of the repository, with what is known of it."""
     rows = msgpack.Unpacker(use_list=False)
     rows.feed(base64.b64decode(repository.read_record(LOG, _NAME).get("segments", "")))
     return Catalog(repository.files, f"{repository.place}/{names.WAL}", known=map(_known, rows))
 
 
-def remember_log(repository: Repository) -> None:
+def remember_log(repository: RepositoryFiles) -> None:
     """Read the headers that are not known yet, and write all of them down."""
     catalog, packed = open_log(repository), bytearray()
     for segment in reversed(catalog.files):

@@ -100,7 +100,7 @@ class Backup(NamedTuple):
         return frozenset(names.table_name(ref.digest) for ref in refs)
 
 
-class Repository:
+class RepositoryFiles:
     """See the module. Paths of its methods are relative to `place`. Use one object in one thread."""
 
     def __init__(self, places: Places, name: str, token: bytes) -> None:

@@ -12,7 +12,7 @@ import posixpath
 from collections.abc import Callable
 from typing import Protocol
 
-from neumann.backup.repository import Repository
+from neumann.backup.repository import RepositoryFiles
 from neumann.env.doors import Openable, ReadableFile, WritableFiles
 from neumann.env.objects import ObjectFiles, Upload
 from neumann.env.remote import ReadAhead
@@ -43,7 +43,7 @@ class _Target(Protocol):
 
 
 def copy_table(
-    source: Openable, path: str, ref: TableRef, repository: Repository, target: str, moved: Moved
+    source: Openable, path: str, ref: TableRef, repository: RepositoryFiles, target: str, moved: Moved
 ) -> None:
     """Copy the table at `path` of `source` to `target` in the repository. Corrupt if the source is damaged,
     or if the repository returns other bytes than it was given."""
@@ -111,7 +111,7 @@ class _One:
 # --- where it goes -------------------------------------------------------------------------------
 
 
-def _begin(repository: Repository, path: str) -> _Target:
+def _begin(repository: RepositoryFiles, path: str) -> _Target:
     if (objects := repository.files.objects(path)) is not None:
         return _NewObject(objects, path)
     return _NewFile(repository.disk, path, repository.token)

@@ -25,7 +25,7 @@ from neumann.backup.repository import (
     LOG,
     PIN,
     Backup,
-    Repository,
+    RepositoryFiles,
 )
 from neumann.env.doors import Env
 from neumann.env.files import naming
@@ -63,7 +63,9 @@ class Found(NamedTuple):
     bytes: int
 
 
-def check_repository(repository: Repository, running: str = "", progress: Progress | None = None) -> Found:
+def check_repository(
+    repository: RepositoryFiles, running: str = "", progress: Progress | None = None
+) -> Found:
     """Read every byte: the log, each table once, manifests and records. `running` is the timeline of a
     cluster that runs."""
     wrong: list[NeumannError] = []
@@ -108,7 +110,7 @@ def _noting(wrong: list[NeumannError]) -> Iterator[None]:
         wrong.append(Corrupt(f"{error.filename} is gone"))
 
 
-def _missing_backups(repository: Repository, backups: list[Backup]) -> Iterator[NeumannError]:
+def _missing_backups(repository: RepositoryFiles, backups: list[Backup]) -> Iterator[NeumannError]:
     """`remove_backup` removes the record first. So a record without a backup tells of a loss."""
     there = {backup.id for backup in backups}
     for name in repository.read_records(BACKUP):
@@ -116,7 +118,7 @@ def _missing_backups(repository: Repository, backups: list[Backup]) -> Iterator[
             yield Corrupt(f"{repository.snapshots}/{name} is gone, and no expire has deleted it")
 
 
-def _unusable(repository: Repository, backups: list[Backup]) -> Iterator[NeumannError]:
+def _unusable(repository: RepositoryFiles, backups: list[Backup]) -> Iterator[NeumannError]:
     """Backups that lack a file. One without a manifest may be on its way, or left over by a killed writer. A
     condemned one may be half deleted."""
     with contextlib.suppress(Corrupt):  # noted already
@@ -131,7 +133,7 @@ def _unusable(repository: Repository, backups: list[Backup]) -> Iterator[Neumann
                 yield Corrupt(f"{backup.published.path}: {backup.published.damage}", remedy=remedy)
 
 
-def _tables(repository: Repository, backups: list[Backup]) -> dict[str, TableRef]:
+def _tables(repository: RepositoryFiles, backups: list[Backup]) -> dict[str, TableRef]:
     """The path of each table, once: backups share them, by hard links or in `tables/`."""
     files = repository.files
     found: dict[str, TableRef] = {}
@@ -151,7 +153,7 @@ def _tables(repository: Repository, backups: list[Backup]) -> dict[str, TableRef
     return found
 
 
-def _damaged_rest(repository: Repository, known: Mapping[str, TableRef]) -> Iterator[NeumannError]:
+def _damaged_rest(repository: RepositoryFiles, known: Mapping[str, TableRef]) -> Iterator[NeumannError]:
     """Damaged files in `tables/` that no backup needs now: the next one might."""
     pool = f"{repository.place}/{names.TABLES}"
     for name in repository.files.list(pool):
@@ -169,7 +171,7 @@ def _damaged_rest(repository: Repository, known: Mapping[str, TableRef]) -> Iter
             continue  # expired meanwhile
 
 
-def _missing_histories(repository: Repository, log: Survey) -> Iterator[NeumannError]:
+def _missing_histories(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
     """A backup's manifest has the history of its timeline too, so a restore may do without the file."""
     listed = set(repository.files.list(f"{repository.place}/{names.WAL}"))
     for timeline in sorted({segment.timeline for segment in log.catalog.files}):
@@ -177,7 +179,7 @@ def _missing_histories(repository: Repository, log: Survey) -> Iterator[NeumannE
             yield ArchiveGap(f"{repository.place}/{names.WAL}/{names.history_name(timeline)} is missing")
 
 
-def _foreign_records(repository: Repository, log: Survey) -> Iterator[NeumannError]:
+def _foreign_records(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
     clusters = {cluster_id.hex() for cluster_id in log.catalog.cluster_ids()}
     timelines = {str(timeline) for timeline in log.catalog.histories}
     for kind in (BACKUP, CHECK, CLUSTER):
@@ -188,7 +190,7 @@ def _foreign_records(repository: Repository, log: Survey) -> Iterator[NeumannErr
                 yield WrongHistory(f"the record {kind}/{name} in {repository.place} is of another cluster")
 
 
-def condemn_damaged(repository: Repository, wrong: Sequence[NeumannError], now_ns: int) -> None:
+def condemn_damaged(repository: RepositoryFiles, wrong: Sequence[NeumannError], now_ns: int) -> None:
     """Let no later backup use a damaged table: `backup-create` brings it again. This deletes nothing."""
     paths = {str(error.detail.get("path", "")) for error in wrong}
     damaged = {name for path in paths if names.parse_table(name := posixpath.basename(path))}
@@ -203,7 +205,7 @@ def condemn_damaged(repository: Repository, wrong: Sequence[NeumannError], now_n
 # --- restores ------------------------------------------------------------------------------------
 
 
-def read_backup(repository: Repository, backup: Backup) -> ContentSummary:
+def read_backup(repository: RepositoryFiles, backup: Backup) -> ContentSummary:
     """Every row of a backup. Corrupt if a byte has changed, or if the cluster had counted other rows."""
     if backup.manifest is None or not backup.is_complete:
         raise Corrupt(f"{backup.published.path}: {backup.published.damage}")
@@ -215,7 +217,7 @@ def read_backup(repository: Repository, backup: Backup) -> ContentSummary:
 
 
 async def prove_backup(
-    env: Env, repository: Repository, backup: Backup, content: ContentSummary, scratch: str
+    env: Env, repository: RepositoryFiles, backup: Backup, content: ContentSummary, scratch: str
 ) -> RestoreReport:
     """Restore the state of the backup from the one before it and the log. If there is no log up to it,
     restore the backup itself. Corrupt if the rows are others than `content`."""
@@ -236,7 +238,7 @@ async def prove_backup(
 
 async def restore_to(
     env: Env,
-    repository: Repository,
+    repository: RepositoryFiles,
     target: Target,
     timeline: Timeline | None,
     scratch: str,

@@ -29,7 +29,7 @@ from neumann.format.names import Paths
 
 if TYPE_CHECKING:
     from neumann.archive.sources import Source
-    from neumann.backup.repository import Repository
+    from neumann.backup.repository import RepositoryFiles
     from neumann.recovery.catalog import Catalog
     from neumann.recovery.coverage import Archived
 
@@ -176,16 +176,16 @@ repo_option = click.option(
 
 
 @contextlib.contextmanager
-def open_repository(call: Call, repo: str | None) -> Iterator[Repository]:
+def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
-    from neumann.backup.repository import Repository
+    from neumann.backup.repository import RepositoryFiles
     from neumann.env.clock import RealEntropy
 
     name = place_name(repo) or configured_repo(call, ArchiveOptions())
     if not name:
         raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
     with places() as files:
-        yield Repository(files, name, RealEntropy().token(_TOKEN_BYTES))
+        yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES))
 
 
 def ask_archived(call: Call) -> Archived | None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.repository import Repository
+from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.places import Places
 from tests import distant
@@ -31,8 +31,8 @@ def place(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.fixture
-def repository(place: str) -> Iterator[Repository]:
+def repository(place: str) -> Iterator[RepositoryFiles]:
     """The repository there."""
     places = Places(RealDisk())
-    yield Repository(places, place, random.randbytes(8))
+    yield RepositoryFiles(places, place, random.randbytes(8))
     places.close()

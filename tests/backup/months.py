@@ -8,7 +8,7 @@ from pathlib import Path
 
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, write_check
-from neumann.backup.repository import Repository
+from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file
@@ -46,7 +46,7 @@ class Months:
                 self.cluster.snapshot(backup=f"{self.path}/snapshots")
                 self.verify(self.repository())
 
-    def verify(self, repository: Repository) -> None:
+    def verify(self, repository: RepositoryFiles) -> None:
         """Say that the newest backup is good."""
         backup = repository.backups()[0]
         time_ns, timeline = inventory.state_ns(backup), str(self.cluster.manifest.history.timeline)
@@ -80,9 +80,9 @@ class Months:
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
         return create.Source(manifest_format.encode(manifest), _In(published))
 
-    def repository(self, place: Path | str = "") -> Repository:
+    def repository(self, place: Path | str = "") -> RepositoryFiles:
         """The repository, or that at another place, as another process sees it."""
-        return Repository(self._places, str(place or self.path), random.randbytes(8))
+        return RepositoryFiles(self._places, str(place or self.path), random.randbytes(8))
 
 
 class _In:

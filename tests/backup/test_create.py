@@ -12,7 +12,7 @@ import pytest
 
 from neumann import sync
 from neumann.backup.create import remove_leftovers
-from neumann.backup.repository import BEGUN, CLUSTER, CONDEMNED, Repository
+from neumann.backup.repository import BEGUN, CLUSTER, CONDEMNED, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.places import Places
 from tests import distant
@@ -45,7 +45,7 @@ def typed(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
 
 
 def test_the_next_backup_moves_only_what_changed(
-    server: Server, typed: Admin, place: str, repository: Repository
+    server: Server, typed: Admin, place: str, repository: RepositoryFiles
 ) -> None:
     first = typed("backup-create", "--repo", place, "--name", "first", "--format", "json")
     assert first.code == 0, first
@@ -71,7 +71,7 @@ def test_the_next_backup_moves_only_what_changed(
 def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin, tmp_path: Path) -> None:
     """Whatever a killed one leaves is no backup, and is used again. It is cleaned up a day later."""
     (tmp_path / "repo").mkdir()
-    repository = Repository(Places(RealDisk()), f"{tmp_path}/repo", b"x")
+    repository = RepositoryFiles(Places(RealDisk()), f"{tmp_path}/repo", b"x")
     command = [BIN / "neumann-admin", "backup-create", "--repo", f"{tmp_path}/repo", "--format", "json"]
     environ = {**os.environ, "NEUMANN_ADMIN": server.url}
     killed = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE)
@@ -100,7 +100,7 @@ def test_a_condemned_table_gets_a_copy_of_its_own(
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     place = f"s3://{distant.BUCKET}/condemned"
-    repository = Repository(Places(RealDisk()), place, b"x")
+    repository = RepositoryFiles(Places(RealDisk()), place, b"x")
     assert typed("backup-create", "--repo", place).code == 0
     files = [f"tables/{name}" for name in repository.files.list(f"{place}/tables")]
     repository.write_record(CONDEMNED, "x", {"files": files, "condemned_ns": 0})

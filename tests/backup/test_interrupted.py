@@ -12,7 +12,7 @@ import pytest
 from neumann.backup import create, expire, inventory
 from neumann.backup.copy import copy
 from neumann.backup.policy import Keep
-from neumann.backup.repository import Repository
+from neumann.backup.repository import RepositoryFiles
 from neumann.backup.verify import check_repository
 from neumann.snapshot.verify import verify_snapshot
 from tests.backup.months import Months, files_in
@@ -24,7 +24,7 @@ HOUR = 3600 * SECOND
 KEEP = Keep(2, 3, 4)
 
 
-def run_expire(repository: Repository, at_ns: int) -> None:
+def run_expire(repository: RepositoryFiles, at_ns: int) -> None:
     """`expire --confirm` at this time."""
     found = expire.prepare(repository, inventory.take(repository), KEEP, at_ns)
     expire.carry_out(repository, found, KEEP, lambda: at_ns)
@@ -136,7 +136,7 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
     each_step(run, 2)
 
 
-def read_tree(repository: Repository, folder: str) -> dict[str, bytes]:
+def read_tree(repository: RepositoryFiles, folder: str) -> dict[str, bytes]:
     """All files of a repository by their paths."""
     found: dict[str, bytes] = {}
     for name in repository.files.list(f"{repository.place}/{folder}".rstrip("/")):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann import sync
-from neumann.backup.repository import BACKUP, PIN, Repository
+from neumann.backup.repository import BACKUP, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.places import Places
 from neumann.errors import Corrupt, NotFound
@@ -26,7 +26,7 @@ def _snapshot(root: Path) -> str:
 
 
 def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
-    repository: Repository, tmp_path: Path
+    repository: RepositoryFiles, tmp_path: Path
 ) -> None:
     """Beside its manifest, as rsync leaves it, or in the common tables/."""
     made = _snapshot(tmp_path / "node")
@@ -50,7 +50,7 @@ def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
 
 def test_a_damaged_or_misplaced_record_is_no_missing_one(tmp_path: Path) -> None:
     """Every changed byte is found, and a record under the name of another."""
-    repository = Repository(Places(RealDisk()), str(tmp_path), b"x")
+    repository = RepositoryFiles(Places(RealDisk()), str(tmp_path), b"x")
     repository.write_record(PIN, "5-1", {"until": None})
     repository.write_record(PIN, "5-1", {"until": "später"})
     assert repository.read_records(PIN) == {"5-1": {"until": "später"}}

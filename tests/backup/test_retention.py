@@ -15,7 +15,7 @@ from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import Keep
-from neumann.backup.repository import CONDEMNED, PIN, Repository
+from neumann.backup.repository import CONDEMNED, PIN, RepositoryFiles
 from neumann.backup.verify import check_repository
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
@@ -80,7 +80,7 @@ def test_two_runs_delete_what_the_first_one_condemned(tmp_path: Path) -> None:
     assert months.repository().read_records(CONDEMNED) == {}
 
 
-def test_a_copy_in_every_kind_of_place_expires(repository: Repository, tmp_path: Path) -> None:
+def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_path: Path) -> None:
     """A directory, a host over ssh, an object store. No table is left that no backup needs."""
     months = Months(tmp_path / "source")
     for _ in range(3):

@@ -12,7 +12,7 @@ import click
 from neumann.backup import create as engine
 from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
-from neumann.backup.repository import BACKUP, CLUSTER, Repository
+from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import open_repository, repo_option
@@ -90,7 +90,7 @@ def _created_text(body: dict[str, Any]) -> str:
     )
 
 
-def _check_name(repository: Repository, name: str) -> None:
+def _check_name(repository: RepositoryFiles, name: str) -> None:
     if not name:
         return
     if name == "latest" or names.parse_snapshot(name) or len(name) > _NAME_CHARS_MAX:
@@ -100,7 +100,7 @@ def _check_name(repository: Repository, name: str) -> None:
         raise RefusedByState(f"the backup {taken[0]} has the name {name}", remedy="choose another one")
 
 
-def _snapshot(call: Call, repository: Repository) -> dict[str, Any]:
+def _snapshot(call: Call, repository: RepositoryFiles) -> dict[str, Any]:
     """Let the cluster make a snapshot. Without a majority, the error names the newest backup."""
     try:
         return dict(call.node.post("/admin/snapshot").body)
@@ -160,7 +160,7 @@ def _wait_counted(call: Call, node: _NodeFiles) -> dict[str, Any]:
     return counted
 
 
-def _write_facts(call: Call, repository: Repository) -> None:
+def _write_facts(call: Call, repository: RepositoryFiles) -> None:
     """Keep beside the backups what a new cluster needs: the members, and the configuration without
     secrets."""
     info = call.node.get("/admin/cluster").body
@@ -171,7 +171,7 @@ def _write_facts(call: Call, repository: Repository) -> None:
         repository.write_record(CLUSTER, "config", {"cluster_id": info["cluster_id"], **config})
 
 
-def _wait_archived(call: Call, repository: Repository, manifest: Manifest) -> bool:
+def _wait_archived(call: Call, repository: RepositoryFiles, manifest: Manifest) -> bool:
     """Whether the log up to the backup is archived. ArchiveGap if it should be in this repository, and is
     not."""
     if not call.node.get("/admin/status").body["archive"]["on"]:

@@ -23,7 +23,7 @@ import click
 
 from neumann.backup.checks import DRILL, READ, RESTORE, Check, write_check
 from neumann.backup.extent import note_log
-from neumann.backup.repository import Backup, Repository
+from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.backup.verify import (
     Found,
     check_repository,
@@ -119,7 +119,7 @@ def drill(call: Call, repo: str | None, textfile: str | None) -> None:
     _finish(call, proof)
 
 
-def _prove(call: Call, repository: Repository, backup: Backup, kind: str) -> _Proof:
+def _prove(call: Call, repository: RepositoryFiles, backup: Backup, kind: str) -> _Proof:
     """Check as much as `kind` says, and record the result."""
     if kind == READ:  # a restore measures its time, and belongs on another machine than the leader's
         priority.be_idle()
@@ -143,7 +143,7 @@ def _prove(call: Call, repository: Repository, backup: Backup, kind: str) -> _Pr
     return proof
 
 
-def _check_all(call: Call, repository: Repository) -> Found:
+def _check_all(call: Call, repository: RepositoryFiles) -> Found:
     """Read every byte. What is wrong only once was a file on its way, or one that expired."""
     said = ask_archived(call)
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
@@ -169,7 +169,7 @@ def _has_all(call: Call, index: int) -> bool:
     return bool(archive["on"] and archive["through"] <= index and not archive["lag_entries"])
 
 
-def _compare_with_cluster(repository: Repository, found: Found, said: Archived) -> None:
+def _compare_with_cluster(repository: RepositoryFiles, found: Found, said: Archived) -> None:
     """The cluster knows of files that are missing at the end of the archive."""
     catalog = found.survey.catalog
     check_cluster(repository.place, catalog, said)
@@ -178,7 +178,7 @@ def _compare_with_cluster(repository: Repository, found: Found, said: Archived) 
     check_rows(repository.place, catalog, said)
 
 
-async def _restore(repository: Repository, proof: _Proof, found: Found) -> None:
+async def _restore(repository: RepositoryFiles, proof: _Proof, found: Found) -> None:
     """The restores of a verification, and those of a drill."""
     assert proof.content is not None
     signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's waits for the end of a replay
@@ -224,7 +224,7 @@ def _scratch() -> Iterator[str]:
 # --- the result ----------------------------------------------------------------------------------
 
 
-def _record(repository: Repository, proof: _Proof) -> None:
+def _record(repository: RepositoryFiles, proof: _Proof) -> None:
     manifest, measured = proof.backup.manifest, proof.measured
     check = Check(
         proof.backup.id,

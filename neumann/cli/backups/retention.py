@@ -30,7 +30,7 @@ from neumann.backup.expire import Expiry
 from neumann.backup.inventory import FOREVER_NS, Inventory
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import Keep
-from neumann.backup.repository import COPY, PIN, Backup, Repository
+from neumann.backup.repository import COPY, PIN, Backup, RepositoryFiles
 from neumann.cli import output
 from neumann.cli.archive import survey_facts
 from neumann.cli.call import Call, verb
@@ -90,7 +90,9 @@ def backup_list(call: Call, repo: str | None) -> None:
     call.show(body, lambda: _list_text(body))
 
 
-def _backup_facts(repository: Repository, found: Inventory, expiry: Expiry, backup: Backup) -> dict[str, Any]:
+def _backup_facts(
+    repository: RepositoryFiles, found: Inventory, expiry: Expiry, backup: Backup
+) -> dict[str, Any]:
     published, path = backup.published, inventory.name_of(repository, backup)
     fact = next(fact for fact in found.facts.backups if fact.name == path)
     good = next((check for check in found.checks if check.backup == backup.id), None)
