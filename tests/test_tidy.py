@@ -43,7 +43,7 @@ LAYERS = (
     ("env",),
     ("format",),
     ("config",),
-    ("errors",),
+    ("errors", "progress"),
 )
 PURE = ("machine", "raft", "format")
 DOORS = ("env", "cli", "__main__")  # these alone touch the operating system

@@ -23,10 +23,8 @@ from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFou
 from neumann.format import names
 from neumann.format.checksum import digest
 from neumann.format.times import time_text
+from neumann.progress import Progress
 from neumann.snapshot.publish import table_path
-
-Progress = Callable[[int, int], None]
-"""(files and backups that were copied, how many were missing)."""
 
 
 class Copied(NamedTuple):

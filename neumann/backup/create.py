@@ -9,7 +9,7 @@ how this and `expire` keep out of each other's way.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from neumann.backup.repository import BEGUN, CONDEMNED, RepositoryFiles
@@ -20,11 +20,10 @@ from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
 from neumann.format.times import time_text
+from neumann.progress import Progress
 from neumann.store.table_reader import Table
 
 _DAY_NS = 86_400 * 1_000_000_000
-Progress = Callable[[int, int], None]
-"""(bytes moved, bytes to move)."""
 
 
 class Copied(NamedTuple):

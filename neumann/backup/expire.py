@@ -24,10 +24,9 @@ from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, PIN, RepositoryFi
 from neumann.errors import Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
+from neumann.progress import Progress
 
 WAIT_NS = 3600 * NS_PER_S
-Progress = Callable[[int, int], None]
-"""(files deleted, files to delete)."""
 
 
 class Expiry(NamedTuple):

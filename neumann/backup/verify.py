@@ -42,6 +42,7 @@ from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.format.manifest import TableRef
 from neumann.format.times import time_text
+from neumann.progress import Progress
 from neumann.recovery.path import Survey, survey
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.replay import ContentSummary, read_content
@@ -51,8 +52,6 @@ from neumann.snapshot.publish import table_path
 from neumann.store.table_reader import Table
 
 _JOBS = 4
-Progress = Callable[[int, int], None]
-"""(bytes read, bytes to read)."""
 
 
 class Found(NamedTuple):

@@ -35,10 +35,10 @@ from neumann.format.restored import Restored
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.node.judgment import after_beginning
+from neumann.progress import Progress
 from neumann.recovery.catalog import Catalog, SegmentFile
 from neumann.recovery.coverage import Archived, check_end, check_rows, other_rows
 from neumann.recovery.plan import Plan, Request, check_place, plan_restore
-from neumann.recovery.replay import Progress
 from neumann.recovery.restore import RestoreReport, restore
 from neumann.recovery.targets import TargetKind, parse_target
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from operator import ge
@@ -42,6 +42,7 @@ from neumann.format.special import Marker, check_level
 from neumann.format.table import Columns, Version, print_of
 from neumann.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import MachineState, apply_special
+from neumann.progress import Progress
 from neumann.recovery.catalog import Catalog, LogPart
 from neumann.recovery.timelines import Stretch
 from neumann.snapshot.publish import open_published, table_path
@@ -59,8 +60,6 @@ HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 _COPY_BYTES = 1024 * 1024
 COUNT = f"{__name__}:count_content"
-Progress = Callable[[int, int], None]
-"""(entries replayed, entries to replay)."""
 
 
 class ContentSummary(NamedTuple):

@@ -11,7 +11,7 @@ The leader answers `snapshot.describe`, `snapshot.read` and `segment.read` (snap
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,14 +25,12 @@ from neumann.format.journal import Journal
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
+from neumann.progress import Progress
 from neumann.snapshot import renames
 from neumann.snapshot.fetch import Part, call, fetch_part
 from neumann.snapshot.log_base import create_log
 from neumann.snapshot.segment_file import End, scan_segment
 from neumann.store.table_reader import Table
-
-Progress = Callable[[int, int], None]
-"""(bytes fetched, bytes to fetch)."""
 
 
 class FetchedSnapshot(NamedTuple):
