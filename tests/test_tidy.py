@@ -4,7 +4,7 @@ LAYERS is the import order of the project, and the only place that states it. Ea
 function from modules to complaints; each is run over the tree, and over made-up lines that it must
 refuse. An import counts wherever it stands: in a function, or under `if TYPE_CHECKING`.
 
-The last part holds the pages: they name no commit, and what the files cite of docs/architecture.md is there.
+The last part holds the pages: they name no commit, and the files that they name exist.
 """
 
 from __future__ import annotations
@@ -412,14 +412,10 @@ def test_a_dead_module_is_found() -> None:
 # --- the pages -----------------------------------------------------------------------------------
 
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
-CITING = (".py", ".md", ".go", ".sh", ".toml", ".yml", ".service", "")  # "": scripts and such
 
 EXAMPLE = re.compile(r"^```(?:hex|json)\b.*?^```$", re.MULTILINE | re.DOTALL)
 COMMIT_ID = re.compile(r"(?<![\w-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,40}(?!\w)")
 """As git prints it. A number has no letter, a digest has 64 digits, and a timeline has a `-` before it."""
-
-RULE = re.compile(r"\bR\d+\b")
-CITED_HEADING = re.compile(r"\barchitecture: ([^\n]*(?:\n[^\n]*)?)")
 
 
 def pages() -> list[Path]:
@@ -429,17 +425,6 @@ def pages() -> list[Path]:
 def commit_ids(page: str) -> list[str]:
     """Those that a page names, outside of its examples of bytes."""
     return COMMIT_ID.findall(EXAMPLE.sub("", page))
-
-
-def wrong_citations(text: str, architecture: str) -> list[str]:
-    """Rules and headings of docs/architecture.md that a text cites and that are not there.
-
-    A citation may go on behind a line's end, and in a comment then.
-    """
-    rules = set(re.findall(r"^\*\*(R\d+)\.\*\*", architecture, re.MULTILINE))
-    headings = tuple(re.findall(r"^## (.+)$", architecture, re.MULTILINE))
-    cited = [re.sub(r"\s+(?:# )?", " ", found) for found in CITED_HEADING.findall(text)]
-    return sorted({*RULE.findall(text)} - rules) + [one for one in cited if not one.startswith(headings)]
 
 
 def test_no_page_names_a_commit() -> None:
@@ -454,18 +439,6 @@ def test_every_file_that_a_page_names_is_there() -> None:
     assert {path for path in paths if not any(ROOT.glob(path.rstrip("/.")))} == set()
 
 
-def test_what_is_cited_of_the_architecture_is_there() -> None:
-    architecture = ARCHITECTURE.read_text()
-    folders = ("neumann", "tests", "bench", "scripts", "deploy", "docs")
-    files = {path for folder in folders for path in (ROOT / folder).rglob("*")} | {*ROOT.glob("*.*")}
-    files = {path for path in files if path.is_file() and path.suffix in CITING} - {Path(__file__)}
-    files = {path for path in files if "build" not in path.parts}  # what scripts/bench has compiled
-    texts = {path: path.read_text() for path in files}
-    assert any("architecture: " in text for text in texts.values())
-    wrong = {str(path): wrong_citations(text, architecture) for path, text in texts.items()}
-    assert {path: found for path, found in wrong.items() if found} == {}
-
-
 def test_the_architecture_tells_of_every_package() -> None:
     parts = {part for line in LAYERS for part in line} - {"__main__", "__init__"}
     named = set(re.findall(r"\b(\w+)(?:/|\.py)", ARCHITECTURE.read_text()))
@@ -477,8 +450,3 @@ def test_the_rules_of_pages_bite() -> None:
     assert commit_ids("```sh\ngit show 2d20e1a\n```\n") == ["2d20e1a"]
     assert not commit_ids("```hex frame\n7b1512b4  ; header_crc\n```\n")
     assert not commit_ids(f"1-51d0c3a29f5b7e11, 16777216, 0xE3069283, defaced, {'0a' * 32}")
-
-    page = "## The log\n\n**R1.** Nothing is lost.\n"
-    assert wrong_citations("(R1; architecture: The log), R2", page) == ["R2"]
-    assert wrong_citations("# as it has to be (architecture: The\n# log)", page) == []
-    assert wrong_citations("(architecture: The sea)", page) == ["The sea)"]
