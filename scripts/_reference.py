@@ -46,7 +46,8 @@ def page() -> Iterator[str]:
     yield "# Reference"
     yield ""
     yield "`scripts/reference` makes this page from the code, and a test fails when the two differ."
-    yield "[runbook.md](runbook.md) shows how the verbs work together, [python.md](python.md) how a program"
+    yield "[runbook.md](runbook.md) shows how the verbs work together,"
+    yield "[python.md](guides/python.md) how a program"
     yield "uses the store."
     for heading, part in (
         ("`neumann`: the server", server()),

@@ -411,7 +411,7 @@ def test_a_dead_module_is_found() -> None:
 
 # --- the pages -----------------------------------------------------------------------------------
 
-ARCHITECTURE = ROOT / "docs" / "architecture.md"
+ARCHITECTURE = ROOT / "docs/internals/architecture.md"
 
 EXAMPLE = re.compile(r"^```(?:hex|json)\b.*?^```$", re.MULTILINE | re.DOTALL)
 COMMIT_ID = re.compile(r"(?<![\w-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,40}(?!\w)")

@@ -70,7 +70,7 @@ groups:
           summary: "The certificate of {{ $labels.instance }} ends within 30 days"
           description: >-
             Then no node and no client connects to it. `neumann-admin cert-create` makes new ones; copy them, and
-            `neumann-admin reload`. docs/security.md has the steps. Runbook: "Set-up".
+            `neumann-admin reload`. docs/guides/security.md has the steps. Runbook: "Set-up".
 
       # --- backups -------------------------------------------------------------------------------
       - alert: NeumannArchiveBehind

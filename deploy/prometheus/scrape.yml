@@ -6,7 +6,7 @@
 #   [security]
 #   token_file = "/etc/neumann/token"
 # Then every request needs the token; neumann-admin finds it by itself. It is not encrypted, so use a private network,
-# or close the cluster (docs/security.md). Then a token with the role `metrics` is enough, and the job also needs:
+# or close the cluster (docs/guides/security.md). Then a token with the role `metrics` is enough, and the job also needs:
 #   scheme: https
 #   tls_config: {ca_file: /etc/prometheus/neumann-ca.pem}
 scrape_configs:

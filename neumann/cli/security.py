@@ -29,7 +29,7 @@ def careless(config: Config) -> list[str]:
         open_ports += [str(http_port)] if not is_loopback(http_host) and not has_token else []
         if open_ports:
             who = f"whoever reaches port {' or '.join(open_ports)}"
-            text = "can read, write and administer this cluster; docs/security.md closes it"
+            text = "can read, write and administer this cluster; docs/guides/security.md closes it"
             found.append(f"insecure = true: {who} {text}")
     for path in filter(None, (own.token_file, own.tls_key_file)):
         with contextlib.suppress(OSError):  # check_files says that it can't be read

@@ -213,7 +213,7 @@ class Rows(ABC):
 
     @abstractmethod
     async def _feature_level(self) -> int:
-        """What all nodes of the cluster can do (docs/format.md, Versions)."""
+        """What all nodes of the cluster can do (docs/internals/format.md, Versions)."""
 
     @abstractmethod
     async def tables(self, *, stale: bool = False) -> list[str]:

@@ -180,7 +180,7 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
-    """[limits]: what one client may ask for. docs/format.md has the largest values."""
+    """[limits]: what one client may ask for. docs/internals/format.md has the largest values."""
 
     key_bytes_max: int = setting(KIB, "size of a key", size=True, most=64 * KIB)
     value_bytes_max: int = setting(MIB, "size of a value, as MessagePack", size=True, most=4 * MIB)

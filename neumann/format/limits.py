@@ -41,7 +41,7 @@ TERM_GAPS_MAX = 64
 """How many gaps between terms the state remembers, to know later when the cluster stood still."""
 
 FEATURE_LEVEL = 3
-"""The newest feature level that this release writes and reads (docs/format.md, "Versions")."""
+"""The newest feature level that this release writes and reads (docs/internals/format.md, "Versions")."""
 
 LINES_END_LEVEL = 2
 """The feature level from which on a line of history can end, and its gaps between terms are remembered."""

@@ -1,8 +1,8 @@
 """What a starting node does, as one pure table: (disk, answers of the peers, flags) -> action.
 
-`decide` is the table. docs/architecture.md explains it, `neumann --explain-start` prints its decision, and
-the tests have a case for each row. `look` reads the disk, node/formation.py asks the peers, and node/host.py
-carries the decision out.
+`decide` is the table. docs/internals/architecture.md explains it, `neumann --explain-start` prints its
+decision, and the tests have a case for each row. `look` reads the disk, node/formation.py asks the peers, and
+node/host.py carries the decision out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/performance.md: its command works as printed, and it has the figures of every question."""
+"""docs/internals/performance.md: its command works as printed, and it has the figures of every question."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.__main__ import questions
 from tests import tools
 from tests.procedures.pages import DOCS, blocks
 
-PAGE = DOCS / "performance.md"
+PAGE = DOCS / "internals/performance.md"
 
 
 def test_every_question_has_its_figures() -> None:

@@ -1,4 +1,5 @@
-"""The worked examples of docs/format.md: the files of one small cluster, as values and through the codecs.
+"""The worked examples of docs/internals/format.md: the files of one small cluster, as values and through the
+codecs.
 
     python -m tests.format.examples        write them into the page again
 

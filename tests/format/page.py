@@ -1,4 +1,4 @@
-"""Reads the examples, offset tables and numbers of docs/format.md, and writes its examples.
+"""Reads the examples, offset tables and numbers of docs/internals/format.md, and writes its examples.
 
 An example is a block ```hex NAME. Each line has bytes in hex, then `;` and what they are. A block ```json
 NAME may follow: the same as a value, with bytes in hex.
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from neumann.format.frame import Frame
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "format.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/internals/format.md"
 _LINE_BYTES = 24
 _JSON_COLUMNS = 100
 _BLOCK = re.compile(r"^```(hex|json) ([a-z_]+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -1,5 +1,5 @@
-"""Reads segments, tables and manifests from the description in docs/format.md alone. It uses no line of the
-product.
+"""Reads segments, tables and manifests from the description in docs/internals/format.md alone. It uses no
+line of the product.
 
 CRC-32C comes from crcmod, MessagePack from msgpack, LZ4 from lz4, BLAKE2b from Python; everything else is
 struct.

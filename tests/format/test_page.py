@@ -1,4 +1,5 @@
-"""docs/format.md against the code: every example, offset table, number and limit that stands there."""
+"""docs/internals/format.md against the code: every example, offset table, number and limit that stands
+there."""
 
 from __future__ import annotations
 

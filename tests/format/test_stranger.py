@@ -1,4 +1,4 @@
-"""A reader that was written from docs/format.md alone reads what a real log wrote."""
+"""A reader that was written from docs/internals/format.md alone reads what a real log wrote."""
 
 from __future__ import annotations
 

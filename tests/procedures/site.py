@@ -1,4 +1,5 @@
-"""The machines of docs/runbook.md and docs/procedures.md, and an operator who types what these pages print.
+"""The machines of docs/runbook.md and docs/guides/standard-tools.md, and an operator who types what these
+pages print.
 
 A machine of a page is a directory here, `<root>/<machine>/`, with the layout of a machine. `Site.adapted`
 moves every absolute path of a command into it. `systemctl` starts and stops the machine's process. bash runs

@@ -1,4 +1,4 @@
-"""docs/http.md: its commands print what the page says, and its job queue loses and repeats nothing."""
+"""docs/guides/http.md: its commands print what the page says, and its job queue loses and repeats nothing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.procedures import readme
 from tests.procedures.cluster import Cluster, Member, must, run
 from tests.procedures.pages import DOCS, blocks
 
-PAGE = DOCS / "http.md"
+PAGE = DOCS / "guides/http.md"
 PRINTED = "http://127.0.0.1:9090"
 WORKERS, JOBS = 3, 40
 

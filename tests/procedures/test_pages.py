@@ -6,7 +6,7 @@ from tests.procedures.pages import DOCS, blocks
 
 EXECUTED = {
     "http.md": {"console", "sh"},  # test_http_page.py
-    "procedures.md": {"console", "toml"},  # test_procedures_page.py
+    "standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "runbook.md": {"console", "toml"},  # test_runbook_page.py
     "performance.md": {"sh"},  # tests/bench/test_page.py
     "python.md": {"python"},  # test_python.py

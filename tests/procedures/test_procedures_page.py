@@ -1,4 +1,4 @@
-"""docs/procedures.md, typed: lines that work do, and those that can't say what the page says.
+"""docs/guides/standard-tools.md, typed: lines that work do, and those that can't say what the page says.
 
 ssh, scp and aws are the real ones, with an sshd and an S3 server on loopback.
 """
@@ -19,7 +19,7 @@ from tests import distant, tools
 from tests.procedures.pages import DOCS, blocks
 from tests.procedures.site import NODES, Site, Typed
 
-PAGE = DOCS / "procedures.md"
+PAGE = DOCS / "guides/standard-tools.md"
 TARBALL = "neumann-backup-*.tar.gz"
 _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
 

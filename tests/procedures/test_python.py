@@ -1,6 +1,6 @@
-"""The Python interfaces as docs/python.md describes them: its blocks, docs/examples, and what happens to
-clients when the leader goes away or the cluster is restored. All tests share one cluster; the last one ends
-it."""
+"""The Python interfaces as docs/guides/python.md describes them: its blocks, docs/examples, and what happens
+to clients when the leader goes away or the cluster is restored. All tests share one cluster; the last one
+ends it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from tests.procedures.pages import DOCS, Block, blocks
 ROOT = DOCS.parent
 PRINTED = "h1:7878,h2:7878,h3:7878"
 BLOCKS = [
-    b for page in (DOCS / "python.md", ROOT / "README.md") for b in blocks(page) if b.language == "python"
+    b
+    for page in (DOCS / "guides/python.md", ROOT / "README.md")
+    for b in blocks(page)
+    if b.language == "python"
 ]
 EXAMPLES = sorted((DOCS / "examples").glob("*.py"))
 
@@ -196,7 +199,7 @@ def test_a_client_does_not_follow_a_restore(cluster: Cluster, tmp_path: Path) ->
 
 
 def test_the_table_of_errors_names_errors_that_there_are() -> None:
-    table = (DOCS / "python.md").read_text().partition("## What can go wrong")[2]
+    table = (DOCS / "guides/python.md").read_text().partition("## What can go wrong")[2]
     named = set(re.findall(r"`([A-Z][A-Za-z]+)`", table))
     assert {"OutcomeUnknown", "TimelineChanged"} <= named
     assert named <= {cls.__name__ for cls in _classes(NeumannError)}

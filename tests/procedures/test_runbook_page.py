@@ -20,7 +20,7 @@ from tests import tools
 from tests.procedures.pages import DOCS, blocks
 from tests.procedures.site import Site, dialogue
 
-PAGE, BY_HAND = DOCS / "runbook.md", DOCS / "procedures.md"
+PAGE, BY_HAND = DOCS / "runbook.md", DOCS / "guides/standard-tools.md"
 ORDER = (
     "Set-up",
     "Look first",

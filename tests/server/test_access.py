@@ -375,7 +375,7 @@ async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
 
 
 async def test_an_authority_is_replaced_step_by_step(closed, tmp_path):
-    """As docs/security.md has it. In between, the nodes of both authorities come in."""
+    """As docs/guides/security.md has it. In between, the nodes of both authorities come in."""
     old, new, both = tmp_path / "old", tmp_path / "new", tmp_path / "both.pem"
     old.mkdir()
     for name in ("ca.pem", "n2.pem", "n2.key"):
