@@ -32,6 +32,7 @@ from neumann.format.ids import ID_BYTES
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
+from neumann.progress import Progress
 from neumann.recovery import swap
 from neumann.recovery.adopt import (
     Adopted,
@@ -43,7 +44,6 @@ from neumann.recovery.adopt import (
 from neumann.recovery.catalog import Catalog, log_end
 from neumann.recovery.plan import Plan, make_plan, reused_directories
 from neumann.recovery.replay import (
-    Progress,
     Replay,
     copy_tables,
 )
