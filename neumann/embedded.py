@@ -15,12 +15,12 @@ from typing import Any, Self
 from neumann.client import Store
 from neumann.client.watch import WATCH_S
 from neumann.config import Config
-from neumann.env import real_env
 from neumann.errors import Unavailable
 from neumann.format import command
 from neumann.machine.outcome import index_of
 from neumann.node.node import Node
 from neumann.query.statement import Params, QueryResult
+from neumann.runtime import real_env
 
 NODE_ID = "embedded"
 

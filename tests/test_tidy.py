@@ -40,13 +40,15 @@ LAYERS = (
     ("snapshot",),
     ("store", "wal"),
     ("machine", "raft"),
+    ("runtime",),
+    ("backends",),
     ("env",),
     ("format",),
     ("config",),
     ("errors", "progress"),
 )
 PURE = ("machine", "raft", "format")
-DOORS = ("env", "cli", "__main__")  # these alone touch the operating system
+DOORS = ("env", "backends", "cli", "__main__")  # these alone touch the operating system
 
 OS_IMPORTS = re.compile(
     r"(concurrent|ctypes|fcntl|glob|mmap|multiprocessing|os|platform|pty|pwd|random|resource|secrets"

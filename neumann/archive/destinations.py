@@ -17,14 +17,14 @@ import sys
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from neumann.archive.sources import directory, is_store, place
+from neumann.backends.router import Backends
 from neumann.env.doors import WritableFiles
 from neumann.env.files import read_file, write_new
-from neumann.env.places import Places
 from neumann.errors import Corrupt, RefusedByState, Unavailable
 from neumann.format import names
 
 if TYPE_CHECKING:  # wal-push runs for each segment, and most archives are no object store
-    from neumann.env.objects import ObjectFiles
+    from neumann.backends.s3 import ObjectFiles
 
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS})
 """What link(2) says on FAT, exFAT and some network file systems."""
@@ -43,7 +43,7 @@ class Destination(Protocol):
     A file takes up to `appends_max` appends. Wait `append_interval_s` between two of them.
     """
 
-    place: str
+    location: str
     appends_max: int
     append_interval_s: float
 
@@ -85,7 +85,7 @@ class Destination(Protocol):
         ...
 
 
-def destination(places: Places, name: str, token: bytes) -> Destination:
+def destination(places: Backends, name: str, token: bytes) -> Destination:
     """The destination at a place, which must exist. `token`: random bytes for temporary names."""
     if is_store(name):
         path = place(name, "the archive")
@@ -107,20 +107,20 @@ class DirectoryDestination:
     appends_max, append_interval_s = sys.maxsize, 0.0
 
     def __init__(self, files: WritableFiles, path: str, token: bytes) -> None:
-        self.place = path
+        self.location = path
         self._files = files
         self._token = token.hex()
         self._temporary: set[str] = set()
         self._has_listed = False
 
     def list(self) -> list[str]:
-        listed = self._files.list(self.place)
+        listed = self._files.list(self.location)
         self._temporary = {name for name in listed if name.endswith(names.TEMPORARY)}
         self._has_listed = True
         return listed
 
     def head(self, name: str, length: int) -> bytes:
-        file = self._files.open(f"{self.place}/{name}")
+        file = self._files.open(f"{self.location}/{name}")
         try:
             return file.pread(length, 0)
         finally:
@@ -128,12 +128,12 @@ class DirectoryDestination:
 
     def read(self, name: str) -> StoredFile | None:
         try:
-            return StoredFile(read_file(self._files, f"{self.place}/{name}"))
+            return StoredFile(read_file(self._files, f"{self.location}/{name}"))
         except FileNotFoundError:
             return None
 
     def is_durable(self, name: str) -> bool:
-        file = self._files.open(f"{self.place}/{name}")
+        file = self._files.open(f"{self.location}/{name}")
         try:
             file.sync()
         except OSError:
@@ -145,16 +145,16 @@ class DirectoryDestination:
     def create(self, name: str, data: bytes) -> None:
         temporary = self._copy(name, data)
         try:
-            self._files.link(temporary, f"{self.place}/{name}")
+            self._files.link(temporary, f"{self.location}/{name}")
         except FileNotFoundError as error:
-            if self._files.exists(f"{self.place}/{name}"):  # the other push was faster
+            if self._files.exists(f"{self.location}/{name}"):  # the other push was faster
                 raise FileExistsError(errno.EEXIST, "is there by now", name) from error
             raise self._another(name) from error
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
             raise RefusedByState(
-                f"{self.place} is on a file system without hard links: a file can't get its name there "
+                f"{self.location} is on a file system without hard links: a file can't get its name there "
                 "without the risk of replacing another",
                 remedy="archive to another file system, such as ext4, XFS or NFS",
             ) from error
@@ -164,12 +164,12 @@ class DirectoryDestination:
     def replace(self, name: str, data: bytes, old: StoredFile) -> None:
         temporary = self._copy(name, data)
         try:
-            self._files.rename(temporary, f"{self.place}/{name}")
+            self._files.rename(temporary, f"{self.location}/{name}")
         except FileNotFoundError as error:
             raise self._another(name) from error
 
     def append(self, name: str, data: bytes, offset: int) -> None:
-        path = f"{self.place}/{name}"
+        path = f"{self.location}/{name}"
         try:
             file = self._files.open(path, write=True, create=not offset)
             try:
@@ -182,15 +182,15 @@ class DirectoryDestination:
         except (FileExistsError, FileNotFoundError) as error:
             raise _appended(path) from error
         if not offset:
-            self._files.sync_dir(self.place)
+            self._files.sync_dir(self.location)
 
     def remove(self, name: str) -> None:
         self._remove_leftovers(name)
-        self._unlink(f"{self.place}/{name}")
+        self._unlink(f"{self.location}/{name}")
 
     def settle(self, name: str) -> None:
         self._remove_leftovers(name)
-        self._files.sync_dir(self.place)
+        self._files.sync_dir(self.location)
 
     def _remove_leftovers(self, name: str) -> None:
         """Remove temporary copies of killed pushes of this file. A push that still runs fails, and is
@@ -200,17 +200,17 @@ class DirectoryDestination:
         for other in sorted(self._temporary):
             token = other.removeprefix(f"{name}.").removesuffix(names.TEMPORARY)
             if other == f"{name}.{token}{names.TEMPORARY}" and "." not in token:
-                self._unlink(f"{self.place}/{other}")
+                self._unlink(f"{self.location}/{other}")
 
     def _copy(self, name: str, data: bytes) -> str:
         """Write the bytes under a temporary name, sync them, and read them back."""
         self._remove_leftovers(name)
-        path = f"{self.place}/{name}.{self._token}{names.TEMPORARY}"
+        path = f"{self.location}/{name}.{self._token}{names.TEMPORARY}"
         self._temporary.add(posixpath.basename(path))
         try:
             write_new(self._files, path, data)
             if read_file(self._files, path) != data:
-                raise _not_as_written(f"{self.place}/{name}")
+                raise _not_as_written(f"{self.location}/{name}")
         except FileNotFoundError as error:  # the other one has removed it, as what a killed push left
             raise self._another(name) from error
         except BaseException:
@@ -221,7 +221,7 @@ class DirectoryDestination:
         return path
 
     def _another(self, name: str) -> Unavailable:
-        return Unavailable(f"another wal-push of {self.place}/{name} is at work", remedy="try again")
+        return Unavailable(f"another wal-push of {self.location}/{name} is at work", remedy="try again")
 
     def _unlink(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -236,18 +236,18 @@ class StoreDestination:
     append_interval_s = 0.25  # so that a segment has not too many of them
 
     def __init__(self, objects: ObjectFiles, path: str) -> None:
-        self.place = path
+        self.location = path
         self._objects = objects
 
     def list(self) -> list[str]:
-        return self._objects.list(self.place)
+        return self._objects.list(self.location)
 
     def head(self, name: str, length: int) -> bytes:
-        return self._objects.open(f"{self.place}/{name}").pread(length, 0)
+        return self._objects.open(f"{self.location}/{name}").pread(length, 0)
 
     def read(self, name: str) -> StoredFile | None:
         try:
-            found = self._objects.get(f"{self.place}/{name}")
+            found = self._objects.get(f"{self.location}/{name}")
         except FileNotFoundError:
             return None
         return StoredFile(found.data, found.tag)
@@ -256,17 +256,17 @@ class StoreDestination:
         return True
 
     def create(self, name: str, data: bytes) -> None:
-        self._objects.create(f"{self.place}/{name}", data)
+        self._objects.create(f"{self.location}/{name}", data)
         self._read_back(name, data)
 
     def replace(self, name: str, data: bytes, old: StoredFile) -> None:
-        self._objects.replace(f"{self.place}/{name}", data, old.tag)
+        self._objects.replace(f"{self.location}/{name}", data, old.tag)
         self._read_back(name, data)
 
     def append(self, name: str, data: bytes, offset: int) -> None:
         """An object can't grow, so each append makes one, and none is written again. Of two programs that
         continue the same log, one gets the name, and the other goes on behind that."""
-        path = f"{self.place}/{name}"
+        path = f"{self.location}/{name}"
         assert not offset, "appends_max is 1"
         try:
             self._objects.create(path, data)
@@ -274,7 +274,7 @@ class StoreDestination:
             raise _appended(path) from error
 
     def remove(self, name: str) -> None:
-        self._objects.delete(f"{self.place}/{name}")
+        self._objects.delete(f"{self.location}/{name}")
 
     def settle(self, name: str) -> None:
         """Nothing is left to do."""
@@ -282,7 +282,7 @@ class StoreDestination:
     def _read_back(self, name: str, data: bytes) -> None:
         found = self.read(name)
         if found is None or found.data != data:
-            raise _not_as_written(f"{self.place}/{name}")
+            raise _not_as_written(f"{self.location}/{name}")
 
 
 def _appended(path: str) -> Unavailable:

@@ -98,7 +98,7 @@ def _archive(file: _File, target: Destination, create: bool) -> PushResult:
         did = _put(target, file)
         target.settle(file.name)
     except OSError as error:
-        raise _failed(f"{target.place}/{file.name}", error) from error
+        raise _failed(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)
 
 
@@ -152,7 +152,7 @@ def _has_history(target: Destination, segment: _File) -> bool:
     held = target.read(name)
     if held is None:
         return False
-    return history_format.decode(held.data, f"{target.place}/{name}").cluster_id == segment.cluster_id
+    return history_format.decode(held.data, f"{target.location}/{name}").cluster_id == segment.cluster_id
 
 
 def _check_archive(target: Destination, file: _File, create: bool) -> None:
@@ -162,22 +162,22 @@ def _check_archive(target: Destination, file: _File, create: bool) -> None:
     for name in found:
         if (timeline := names.parse_history(name)) is not None and (held := target.read(name)) is not None:
             with contextlib.suppress(Corrupt, FormatTooNew):  # it stops only the segments of its timeline
-                histories[timeline] = history_format.decode(held.data, f"{target.place}/{name}")
+                histories[timeline] = history_format.decode(held.data, f"{target.location}/{name}")
     owners = {history.cluster_id for history in histories.values()}
     if not histories:
         owners = _owners_of_segments(target, found)
     for owner in sorted(owners - {file.cluster_id}):
         raise WrongHistory(
-            f"{target.place} is the archive of cluster {owner.hex()}, and {file.name} is of "
+            f"{target.location} is the archive of cluster {owner.hex()}, and {file.name} is of "
             f"{file.cluster_id.hex()}",
             remedy="give each cluster a directory of its own; or, to bring that cluster back, stop all "
             "nodes, type neumann-admin rejoin on each, and wal-replay --until latest on one",
         )
     if file.history is None:
         if file.timeline not in histories:
-            raise _unstamped(target.place, file)
+            raise _unstamped(target.location, file)
     elif not (owners or create or len(file.history.records) == 1):
-        raise _unstamped(target.place, file)
+        raise _unstamped(target.location, file)
 
 
 def _owners_of_segments(target: Destination, found: list[str]) -> set[bytes]:
@@ -187,7 +187,7 @@ def _owners_of_segments(target: Destination, found: list[str]) -> set[bytes]:
         if names.parse_segment(name) is not None:
             head = target.head(name, SEGMENT_HEADER_BYTES)
             try:
-                owners.add(segment_format.decode_header(head, f"{target.place}/{name}").cluster_id)
+                owners.add(segment_format.decode_header(head, f"{target.location}/{name}").cluster_id)
             except (Corrupt, FormatTooNew):
                 continue
     return owners
@@ -213,7 +213,7 @@ def _put(target: Destination, file: _File) -> str:
     if old is not None and old.data == file.data and target.is_durable(file.name):
         return "there"
     if old is not None and not file.data.startswith(old.data):
-        raise _other_bytes(f"{target.place}/{file.name}", file, old.data)
+        raise _other_bytes(f"{target.location}/{file.name}", file, old.data)
     try:
         if old is not None:
             target.replace(file.name, file.data, old)

@@ -181,8 +181,8 @@ class Parts:
                 is_whole = self._take_up(name)
         if self.last.index < base.index:
             raise ArchiveGap(
-                f"{self._target.place} ends at index {self.last.index}, and the log of the cluster begins at "
-                f"{base.index + 1} now",
+                f"{self._target.location} ends at index {self.last.index}, and the log of the cluster "
+                f"begins at {base.index + 1} now",
                 remedy="entries between them are in no log any more; begin another archive, with a snapshot",
             )
 
@@ -232,7 +232,7 @@ class Parts:
     def _end_of(self, name: str) -> LogPoint:
         held = self._target.read(name)
         assert held is not None, f"{name} was listed"
-        return whole_frames(held.data, f"{self._target.place}/{name}").last
+        return whole_frames(held.data, f"{self._target.location}/{name}").last
 
     def _take_up(self, name: str) -> bool:
         """Continue a part: keep its whole frames, and ask for the rest again. What is kept is written again,
@@ -240,7 +240,7 @@ class Parts:
         it has lost its end."""
         held = self._target.read(name)
         try:
-            found = whole_frames(held.data if held else b"", f"{self._target.place}/{name}")
+            found = whole_frames(held.data if held else b"", f"{self._target.location}/{name}")
         except (Corrupt, FormatTooNew):
             self._target.remove(name)
             return False
@@ -304,7 +304,7 @@ async def receive(
             continue
         except OSError as error:
             raise Unavailable(
-                f"{target.place} could not be written: {error}", remedy="run it again"
+                f"{target.location} could not be written: {error}", remedy="run it again"
             ) from error
         behind = commit - parts.last.index
         seconds = max(0, now_ns - frames[-1].header.time_ns) / 1e9 if behind and frames else 0.0

@@ -1,7 +1,7 @@
 """The places from which archives and snapshots are read: a directory, `host:path` over ssh, or
 `s3://bucket/prefix`.
 
-All three are `Files` by path (env/places.py). So a catalog, a list of snapshots or a restore reads them all
+All three are `Files` by path. So a catalog, a list of snapshots or a restore reads them all
 in the same way, and messages name the place as the user typed it. Tests hold these rules over all three: only
 a missing file is FileNotFoundError; a failure that may pass is retried, and then it is Unavailable. It never
 looks like the end of an archive.

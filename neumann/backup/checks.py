@@ -45,7 +45,7 @@ def read_checks(repository: RepositoryFiles) -> list[Check]:
     try:
         found = [Check(**record) for record in repository.read_records(CHECK).values()]
     except TypeError as error:
-        raise Corrupt(f"{repository.place}: a record of a check has other fields: {error}") from error
+        raise Corrupt(f"{repository.location}: a record of a check has other fields: {error}") from error
     return sorted(found, key=lambda check: check.ended_ns, reverse=True)
 
 

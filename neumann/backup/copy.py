@@ -47,14 +47,14 @@ def copy(
     progress: Progress | None = None,
 ) -> Copied:
     """Copy what the target lacks. WrongHistory if it is another cluster's."""
-    if source.place == target.place:
-        raise BadInput(f"{source.place} is the place to copy from", remedy="name another place")
+    if source.location == target.location:
+        raise BadInput(f"{source.location} is the place to copy from", remedy="name another place")
     backups = source.backups()
     there = {backup.id for backup in target.backups() if backup.is_complete}
     missing = [backup for backup in reversed(backups) if backup.id not in there]
     log = _missing_log(source, target)
-    if not backups and not source.files.list(f"{source.place}/{names.WAL}"):
-        raise NotFound(f"{source.place} has no backup and no log", remedy="is it the right place?")
+    if not backups and not source.files.list(f"{source.location}/{names.WAL}"):
+        raise NotFound(f"{source.location} has no backup and no log", remedy="is it the right place?")
     moved_bytes, copied, wrong = 0, set[str](), list[NeumannError]()
     work: list[Backup | str] = [*missing, *log]
     for number, one in enumerate(work):
@@ -64,22 +64,22 @@ def copy(
                 moved_bytes += _copy_backup(source, target, one, clock())
             else:
                 begins = names.parse_history(one) is not None
-                path = f"{source.place}/{names.WAL}/{one}"
+                path = f"{source.location}/{names.WAL}/{one}"
                 moved_bytes += push(source.files, path, target.folder(names.WAL), create=begins).bytes
             copied.add(name)
         except (Corrupt, FormatTooNew) as error:
             wrong.append(error)
         except (FileNotFoundError, NotFound) as error:
             what = "a table of the backup" if isinstance(one, Backup) else "the segment"
-            wrong.append(NotFound(f"{what} {name} is missing in {source.place}: {error}"))
+            wrong.append(NotFound(f"{what} {name} is missing in {source.location}: {error}"))
         if progress is not None:
             progress(number + 1, len(work))
     _copy_pins(source, target, there | copied)
     if log and not wrong:
         note_log(target)
     newest = next((backup.id for backup in backups if backup.id in there | copied), "")
-    body = {"place": target.place, "time": time_text(clock(), 3), "backup": newest, "wrong": len(wrong)}
-    source.write_record(COPY, digest(target.place.encode()).hex()[:16], body)
+    body = {"place": target.location, "time": time_text(clock(), 3), "backup": newest, "wrong": len(wrong)}
+    source.write_record(COPY, digest(target.location.encode()).hex()[:16], body)
     brought = [backup.id for backup in missing if backup.id in copied]
     return Copied([name for name in log if name in copied], brought, moved_bytes, newest, wrong)
 
@@ -87,7 +87,7 @@ def copy(
 def _missing_log(source: RepositoryFiles, target: RepositoryFiles) -> list[str]:
     """Histories and segments that the target lacks, or has in another size; the histories first. Also those
     of which a killed copy left something: another push removes that."""
-    here, there = f"{source.place}/{names.WAL}", f"{target.place}/{names.WAL}"
+    here, there = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
     listed = source.files.list(here)
     known = set(target.files.list(there))
     left = [name.removesuffix(names.TEMPORARY) for name in known if name.endswith(names.TEMPORARY)]

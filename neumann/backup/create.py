@@ -72,7 +72,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
             continue
         if other.history.cluster_id != own:
             raise WrongHistory(
-                f"{repository.place} has backups of cluster {other.history.cluster_id.hex()}, and this is "
+                f"{repository.location} has backups of cluster {other.history.cluster_id.hex()}, and this is "
                 f"{own.hex()}",
                 remedy="give each cluster a place of its own",
             )
@@ -88,15 +88,15 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
         if now_ns - record["begun_ns"] < _DAY_NS:
             continue
         folder = f"{names.SNAPSHOTS}/{name.rpartition('.')[0]}"
-        if not repository.files.exists(f"{repository.place}/{folder}/{names.MANIFEST}"):
-            for file in repository.files.list(f"{repository.place}/{folder}"):
+        if not repository.files.exists(f"{repository.location}/{folder}/{names.MANIFEST}"):
+            for file in repository.files.list(f"{repository.location}/{folder}"):
                 repository.remove(f"{folder}/{file}")
             if not repository.is_store:
-                repository.disk.remove_tree(f"{repository.place}/{folder}")
+                repository.disk.remove_tree(f"{repository.location}/{folder}")
             removed.append(folder)
         repository.remove_record(BEGUN, name)
-    objects = repository.files.objects(repository.place)
-    for upload, begun_ns in objects.unfinished(repository.place) if objects is not None else ():
+    objects = repository.files.objects(repository.location)
+    for upload, begun_ns in objects.unfinished(repository.location) if objects is not None else ():
         if now_ns - begun_ns >= _DAY_NS:
             upload.abort()
     return removed
@@ -119,7 +119,7 @@ class _Work:
 
     def bring_tables(self) -> None:
         """Link or copy every table to where this backup has it."""
-        repository, root = self._repository, self._repository.place
+        repository, root = self._repository, self._repository.location
         there = _find(repository, self._manifest.tables, self._condemned())
         missing = [ref for ref in self._manifest.tables if ref not in there]
         self._expected = sum(self._size(ref) for ref in missing)
@@ -135,11 +135,11 @@ class _Work:
         """The manifest is visible, so from now on nobody condemns its tables. Those in `tables/` that were
         condemned before, or are gone, get a copy in the backup's own directory."""
         repository = self._repository
-        own = frozenset(repository.files.list(f"{repository.place}/{self.directory}"))
+        own = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
         if all(names.table_name(ref.digest) in own for ref in self._manifest.tables):
             return
         condemned = self._condemned()
-        pool = frozenset(repository.files.list(f"{repository.place}/{names.TABLES}"))
+        pool = frozenset(repository.files.list(f"{repository.location}/{names.TABLES}"))
         for ref in self._manifest.tables:
             name = names.table_name(ref.digest)
             if name not in own and (name not in pool or f"{names.TABLES}/{name}" in condemned):
@@ -151,7 +151,7 @@ class _Work:
 
     def _link(self, ref: TableRef, path: str) -> None:
         """Give a table of an earlier backup a name in this one."""
-        root, name = self._repository.place, names.table_name(ref.digest)
+        root, name = self._repository.location, names.table_name(ref.digest)
         if self._repository.is_store or path == f"{self.directory}/{name}":
             return
         self._repository.disk.make_dirs(f"{root}/{self.directory}")
@@ -187,11 +187,11 @@ def _find(
     wanted = {names.table_name(ref.digest): ref for ref in refs}
     found: dict[TableRef, str] = {}
     for directory in _directories(repository):
-        for name in repository.files.list(f"{repository.place}/{directory}"):
+        for name in repository.files.list(f"{repository.location}/{directory}"):
             ref, path = wanted.get(name), f"{directory}/{name}"
             if ref is None or ref in found or path in condemned:
                 continue
-            if _is_table(repository.files, f"{repository.place}/{path}", ref):
+            if _is_table(repository.files, f"{repository.location}/{path}", ref):
                 found[ref] = path
         if len(found) == len(wanted):
             break

@@ -126,7 +126,7 @@ def _unneeded_tables(
     repository: RepositoryFiles, found: Inventory, going: set[str], now_ns: int
 ) -> list[str]:
     """The common tables that no backup names but those that go. None if a manifest can't be read."""
-    listed = repository.files.list(f"{repository.place}/{names.TABLES}")
+    listed = repository.files.list(f"{repository.location}/{names.TABLES}")
     if not listed:
         return []
     needed: set[str] = set()

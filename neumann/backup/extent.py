@@ -42,7 +42,7 @@ def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
     now = _extents(repository)
     for timeline, (first, last) in repository.read_record(LOG, _NAME).items():
         there = now.get(timeline)
-        where = f"{repository.place}/{names.WAL}"
+        where = f"{repository.location}/{names.WAL}"
         if there is None:
             yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY)
             continue
@@ -55,7 +55,7 @@ def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
 def _extents(repository: RepositoryFiles, without: Collection[str] = ()) -> dict[str, list[str]]:
     """The names of the first and the last segment of each timeline."""
     found: dict[str, list[str]] = {}
-    for name in repository.files.list(f"{repository.place}/{names.WAL}"):  # in order
+    for name in repository.files.list(f"{repository.location}/{names.WAL}"):  # in order
         if name not in without and (parsed := names.parse_segment(name)) is not None:
             timeline = str(parsed[0])
             found[timeline] = [found.get(timeline, [name])[0], name]

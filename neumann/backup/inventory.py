@@ -37,7 +37,7 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
 
     NotFound for an empty repository, WrongHistory if it has files of two clusters.
     """
-    files, directory = repository.files, f"{repository.place}/{names.WAL}"
+    files, directory = repository.files, f"{repository.location}/{names.WAL}"
     backups = repository.backups()
     catalog = catalog or open_log(repository)
     for backup in backups:
@@ -46,13 +46,13 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
     if len(clusters := sorted(catalog.cluster_ids())) > 1:
         every = " and ".join(cluster.hex() for cluster in clusters)
         raise WrongHistory(
-            f"{repository.place} has files of {len(clusters)} clusters: {every}",
+            f"{repository.location} has files of {len(clusters)} clusters: {every}",
             remedy="give each cluster a place of its own",
         )
     checks = read_checks(repository)
     lines = _lines(catalog, backups)
     if not lines:
-        raise NotFound(f"{repository.place} has no backup and no log", remedy="is it the right place?")
+        raise NotFound(f"{repository.location} has no backup and no log", remedy="is it the right place?")
     known = {str(timeline): timeline for timeline, line in lines.items() if not line.ended}
     own = known.get(running) or (list(known.values()) or list(lines))[-1]
     return Inventory(
@@ -69,7 +69,7 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
 
 def name_of(repository: RepositoryFiles, backup: Backup) -> str:
     """The backup's directory in the repository, which the policy takes for its name."""
-    return backup.published.path.removeprefix(f"{repository.place}/")
+    return backup.published.path.removeprefix(f"{repository.location}/")
 
 
 def state_ns(backup: Backup) -> int:

@@ -30,7 +30,7 @@ def open_log(repository: RepositoryFiles) -> Catalog:
     """The log of the repository, with what is known of it."""
     rows = msgpack.Unpacker(use_list=False)
     rows.feed(base64.b64decode(repository.read_record(LOG, _NAME).get("segments", "")))
-    return Catalog(repository.files, f"{repository.place}/{names.WAL}", known=map(_known, rows))
+    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=map(_known, rows))
 
 
 def remember_log(repository: RepositoryFiles) -> None:

@@ -44,9 +44,9 @@ from typing import Any, NamedTuple
 from neumann.archive import sources
 from neumann.archive.destinations import Destination, destination
 from neumann.archive.sources import Source
+from neumann.backends.router import Backends
 from neumann.env.doors import WritableFiles
 from neumann.env.files import read_file
-from neumann.env.places import Places
 from neumann.errors import BadInput, Corrupt, NotFound, Unavailable
 from neumann.format import names
 from neumann.format.checksum import crc32c
@@ -103,11 +103,11 @@ class Backup(NamedTuple):
 class RepositoryFiles:
     """See the module. Paths of its methods are relative to `place`. Use one object in one thread."""
 
-    def __init__(self, places: Places, name: str, token: bytes) -> None:
+    def __init__(self, places: Backends, name: str, token: bytes) -> None:
         """`name` is absolute, `token` random: it makes temporary names. NotFound if a directory is missing:
         it may be one that is not mounted."""
         self.files = places
-        self.place = (
+        self.location = (
             sources.place(name, "the repository")
             if sources.is_store(name)
             else sources.directory(places, name, "the repository")
@@ -118,22 +118,22 @@ class RepositoryFiles:
     @property
     def is_store(self) -> bool:
         """Whether it is in an object store. That has no hard links, so its tables lie in `tables/`."""
-        return sources.is_store(self.place)
+        return sources.is_store(self.location)
 
     @property
     def disk(self) -> WritableFiles:
         """The file system that it is on."""
-        return self.files.host(self.place) or self.files.disk
+        return self.files.host(self.location) or self.files.disk
 
     @property
     def snapshots(self) -> str:
         """The directory of the backups, as other readers want it."""
-        return f"{self.place}/{names.SNAPSHOTS}"
+        return f"{self.location}/{names.SNAPSHOTS}"
 
     @property
     def source(self) -> Source:
         """The same for a restore: its log and its backups, "" for what is missing."""
-        paths = f"{self.place}/{names.WAL}", self.snapshots
+        paths = f"{self.location}/{names.WAL}", self.snapshots
         return Source(*(path if self.files.exists(path) else "" for path in paths))
 
     # --- backups ---------------------------------------------------------------------------------
@@ -153,12 +153,12 @@ class RepositoryFiles:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and backup.is_complete):
                 return backup
         known = ", ".join(backup.id for backup in found[:5]) or "none"
-        raise NotFound(f"{self.place} has no backup {wanted}", remedy=f"it has: {known}")
+        raise NotFound(f"{self.location} has no backup {wanted}", remedy=f"it has: {known}")
 
     def remove_backup(self, backup: Backup) -> None:
         """Remove a backup and its record, but not its tables in `tables/`. Repeat it after a crash."""
         path = backup.published.path
-        folder = path.removeprefix(f"{self.place}/")
+        folder = path.removeprefix(f"{self.location}/")
         self.remove_record(BACKUP, backup.id)  # first: a record without a backup tells of a loss
         self.remove(f"{folder}/{names.MANIFEST}")
         for name in self.files.list(path):
@@ -173,17 +173,17 @@ class RepositoryFiles:
         """All records of a kind, by name. Corrupt if one is damaged."""
         found = {}
         folder = f"{RECORDS}/{kind}"
-        for file in self.files.list(f"{self.place}/{folder}"):
+        for file in self.files.list(f"{self.location}/{folder}"):
             name = file.removesuffix(_SUFFIX)
             if name != file and (data := self.read(f"{folder}/{file}")) is not None:
-                found[name] = _decode(f"{kind}/{name}", data, f"{self.place}/{folder}/{file}")
+                found[name] = _decode(f"{kind}/{name}", data, f"{self.location}/{folder}/{file}")
         return found
 
     def read_record(self, kind: str, name: str) -> dict[str, Any]:
         """One record; empty if it is not there. Corrupt if it is damaged."""
         path = f"{RECORDS}/{kind}/{name}{_SUFFIX}"
         data = self.read(path)
-        return {} if data is None else _decode(f"{kind}/{name}", data, f"{self.place}/{path}")
+        return {} if data is None else _decode(f"{kind}/{name}", data, f"{self.location}/{path}")
 
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""
@@ -200,7 +200,7 @@ class RepositoryFiles:
     def read(self, path: str) -> bytes | None:
         """All of a file; None if it is not there."""
         try:
-            return read_file(self.files, f"{self.place}/{path}")
+            return read_file(self.files, f"{self.location}/{path}")
         except FileNotFoundError:
             return None
 
@@ -225,13 +225,13 @@ class RepositoryFiles:
     def remove(self, path: str) -> None:
         """Remove a file, if it is there."""
         folder, _, name = path.rpartition("/")
-        if self.files.exists(f"{self.place}/{path}"):
+        if self.files.exists(f"{self.location}/{path}"):
             self.folder(folder).remove(name)
 
     def folder(self, folder: str) -> Destination:
         """One directory of the repository, such as `wal`. It is made if it is missing."""
         if folder not in self._folders:
-            path = f"{self.place}/{folder}"
+            path = f"{self.location}/{folder}"
             if not self.is_store:
                 self.disk.make_dirs(path)
             self._folders[folder] = destination(self.files, path, self.token)

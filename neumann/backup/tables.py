@@ -12,10 +12,10 @@ import posixpath
 from collections.abc import Callable
 from typing import Protocol
 
+from neumann.backends.remote import ReadAhead
+from neumann.backends.s3 import ObjectFiles, Upload
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.doors import Openable, ReadableFile, WritableFiles
-from neumann.env.objects import ObjectFiles, Upload
-from neumann.env.remote import ReadAhead
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.manifest import TableRef
@@ -47,7 +47,7 @@ def copy_table(
 ) -> None:
     """Copy the table at `path` of `source` to `target` in the repository. Corrupt if the source is damaged,
     or if the repository returns other bytes than it was given."""
-    writing = _begin(repository, f"{repository.place}/{target}")
+    writing = _begin(repository, f"{repository.location}/{target}")
     try:
         copied = _Copied(source.open(path), writing, moved)
         table = Table(_One(copied), path, ref)  # closes the file when it is forgotten

@@ -90,7 +90,7 @@ def check_repository(
         if progress is not None:
             progress(done, size)
     wrong += _damaged_rest(repository, tables)
-    where = source(repository.files, repo=repository.place)
+    where = source(repository.files, repo=repository.location)
     log = survey(repository.files, where, bodies=True, running=running)
     wrong += log.check.wrong + log.unreachable + list(_missing_histories(repository, log))
     with _noting(wrong):
@@ -125,7 +125,7 @@ def _unusable(repository: RepositoryFiles, backups: list[Backup]) -> Iterator[Ne
         recorded = set(repository.read_records(BACKUP))
         condemned = {path for one in repository.read_records(CONDEMNED).values() for path in one["files"]}
         for backup in backups:
-            if backup.published.path.removeprefix(f"{repository.place}/") in condemned:
+            if backup.published.path.removeprefix(f"{repository.location}/") in condemned:
                 continue
             if not backup.is_complete and (backup.id not in begun or backup.id in recorded):
                 remedy = "copy it again; or delete its directory, if it is no backup"
@@ -154,7 +154,7 @@ def _tables(repository: RepositoryFiles, backups: list[Backup]) -> dict[str, Tab
 
 def _damaged_rest(repository: RepositoryFiles, known: Mapping[str, TableRef]) -> Iterator[NeumannError]:
     """Damaged files in `tables/` that no backup needs now: the next one might."""
-    pool = f"{repository.place}/{names.TABLES}"
+    pool = f"{repository.location}/{names.TABLES}"
     for name in repository.files.list(pool):
         path, digest = f"{pool}/{name}", names.parse_table(name)
         if path in known or digest is None:
@@ -172,10 +172,10 @@ def _damaged_rest(repository: RepositoryFiles, known: Mapping[str, TableRef]) ->
 
 def _missing_histories(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
     """A backup's manifest has the history of its timeline too, so a restore may do without the file."""
-    listed = set(repository.files.list(f"{repository.place}/{names.WAL}"))
+    listed = set(repository.files.list(f"{repository.location}/{names.WAL}"))
     for timeline in sorted({segment.timeline for segment in log.catalog.files}):
         if names.history_name(timeline) not in listed:
-            yield ArchiveGap(f"{repository.place}/{names.WAL}/{names.history_name(timeline)} is missing")
+            yield ArchiveGap(f"{repository.location}/{names.WAL}/{names.history_name(timeline)} is missing")
 
 
 def _foreign_records(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
@@ -186,7 +186,7 @@ def _foreign_records(repository: RepositoryFiles, log: Survey) -> Iterator[Neuma
             if not {record.get("cluster_id")} <= clusters | {None} or (
                 kind == CHECK and record["timeline"] not in timelines
             ):
-                yield WrongHistory(f"the record {kind}/{name} in {repository.place} is of another cluster")
+                yield WrongHistory(f"the record {kind}/{name} in {repository.location} is of another cluster")
 
 
 def condemn_damaged(repository: RepositoryFiles, wrong: Sequence[NeumannError], now_ns: int) -> None:
@@ -251,13 +251,13 @@ async def restore_to(
         root,
         "drill",
         "127.0.0.1:1",
-        repo=repository.place,
+        repo=repository.location,
         timeline=str(timeline) if timeline is not None else "",
         to=root,
         as_new_cluster=True,
         place_alone=True,
         without=without,
-        jobs=1 if repository.place.startswith("/") else _JOBS,
+        jobs=1 if repository.location.startswith("/") else _JOBS,
     )
     try:
         return await restore(env, plan_restore(env, request))

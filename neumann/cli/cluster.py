@@ -12,14 +12,14 @@ from urllib.parse import quote
 
 import click
 
+from neumann.backends.remote import SCHEME
+from neumann.backends.router import Backends
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import place_name
 from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
-from neumann.env.places import Places
-from neumann.env.remote import SCHEME
 from neumann.errors import BadInput, NeumannError, Unavailable
 
 _POLL_S = 0.2
@@ -44,7 +44,7 @@ def _write(path: str, text: str) -> None:
     """Replace the file by this text, durably, as a whole."""
     if path.startswith(SCHEME):
         raise BadInput(f"--output {path}: an object store takes no such file", remedy="FILE or HOST:PATH")
-    path, places = place_name(path), Places(RealDisk())
+    path, places = place_name(path), Backends(RealDisk())
     try:
         if (host := places.host(path)) is not None:
             name, _, there = path.partition(":")

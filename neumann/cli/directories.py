@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from neumann.backends.router import Backends
 from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.config import Config, NodeConfig
 from neumann.env import Files
 from neumann.env.disk import RealDisk, link_out_of
 from neumann.env.files import read_file
-from neumann.env.places import Places
 from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.names import Paths
@@ -83,9 +83,9 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
 
 
 @contextlib.contextmanager
-def places() -> Iterator[Places]:
+def places() -> Iterator[Backends]:
     """Access to files here, on other hosts and in object stores, while the `with` block runs."""
-    found = Places(RealDisk())
+    found = Backends(RealDisk())
     try:
         yield found
     finally:

@@ -24,7 +24,6 @@ from neumann.cli.directories import (
     node_options,
 )
 from neumann.config import Config
-from neumann.env import real_env
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.tls import tls_of
@@ -35,6 +34,7 @@ from neumann.node.judgment import after_beginning
 from neumann.node.rejoin import ask_for_stopped
 from neumann.recovery import init_cluster as engine
 from neumann.recovery import swap
+from neumann.runtime import real_env
 
 
 @verb("init-cluster")

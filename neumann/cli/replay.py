@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from neumann.backends.router import is_elsewhere
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
@@ -25,8 +26,7 @@ from neumann.cli.directories import (
     place_name,
     target_options,
 )
-from neumann.env import Env, file_env, real_env
-from neumann.env.places import is_elsewhere
+from neumann.env import Env
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import frame as frame_format
 from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
@@ -41,6 +41,7 @@ from neumann.recovery.coverage import Archived, check_end, check_rows, other_row
 from neumann.recovery.plan import Plan, Request, check_place, plan_restore
 from neumann.recovery.restore import RestoreReport, restore
 from neumann.recovery.targets import TargetKind, parse_target
+from neumann.runtime import file_env, real_env
 
 _JOBS = 4
 _OPERATIONS = {PUT: "put", DELETE: "delete"}

@@ -28,7 +28,6 @@ from neumann import __version__
 from neumann.archive.sources import place
 from neumann.cli import extras, output, security, settings
 from neumann.config import Config, LogConfig, unknown_names
-from neumann.env import real_env
 from neumann.env.programs import Programs, admin_command
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, NeumannError, StorageFailed
@@ -36,6 +35,7 @@ from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.node import startup
 from neumann.node.formation import Formation
+from neumann.runtime import real_env
 from neumann.server.running import running
 
 log = logging.getLogger("neumann")

@@ -275,5 +275,5 @@ class Env:
     lane: Callable[[str], Lane]
     run_command: Callable[[str, str, float], Awaitable[CommandEnd]]
     """(shell command, working directory, time limit in seconds); a time-out kills the process group."""
-    places: Files
-    """Files by any name: on this disk, on another host, in a bucket (env/places.py)."""
+    backends: Files
+    """Files by any name: on this disk, on another host, in a bucket (backends/router.py)."""

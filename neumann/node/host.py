@@ -247,7 +247,7 @@ class Host:
         if not place:
             return None
         try:
-            if not any(self.env.places.list(f"{place}/{each}") for each in (names.WAL, names.SNAPSHOTS)):
+            if not any(self.env.backends.list(f"{place}/{each}") for each in (names.WAL, names.SNAPSHOTS)):
                 return None
         except (Unavailable, OSError) as error:
             return Decision(Action.WAIT, f"{place} may have backups, and can't be read: {error}", "see why")

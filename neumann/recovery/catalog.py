@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
+from neumann.backends.prefetch import Prefetcher
 from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file, size_of
-from neumann.env.prefetch import Prefetcher
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,

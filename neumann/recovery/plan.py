@@ -13,8 +13,8 @@ from itertools import chain, pairwise, starmap
 from typing import NamedTuple
 
 from neumann.archive import sources
+from neumann.backends.prefetch import Prefetcher
 from neumann.env.doors import Disk, Env, Files
-from neumann.env.prefetch import Prefetcher
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
@@ -119,7 +119,7 @@ def plan_restore(env: Env, request: Request) -> Plan:
 
     Raises what `find_path` raises, NotFound for a missing place, and DiskFull if there is no room.
     """
-    prefetcher = Prefetcher(env.places, request.jobs)
+    prefetcher = Prefetcher(env.backends, request.jobs)
     try:
         plan = make_plan(env, request, prefetcher)
         _check_room(plan)
@@ -135,7 +135,7 @@ def check_place(env: Env, plan: Plan) -> None:
     request, directory = plan.request, plan.path.snapshot.directory
     if not request.repo or not directory.startswith(f"{request.data_dir}/"):
         return
-    prefetcher = Prefetcher(env.places, request.jobs)
+    prefetcher = Prefetcher(env.backends, request.jobs)
     try:
         alone = make_plan(env, replace(request, place_alone=True), prefetcher)
         if alone.path.origin != plan.path.origin:
@@ -153,7 +153,7 @@ def check_place(env: Env, plan: Plan) -> None:
 def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     """Make the plan with this prefetcher, which stays open. Free space is only noted here."""
     disk = env.disk
-    files = env.places
+    files = env.backends
     source = sources.source(
         files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
     )
@@ -275,7 +275,7 @@ def _copied_bytes(env: Env, request: Request, path: RecoveryPath) -> int:
     if not path.snapshot.directory:
         return 0
     refs, reuse = path.snapshot.manifest.tables, reused_directories(env.disk, request)
-    return copied_bytes(env.disk, path.snapshot.directory, refs, request.root, env.places, reuse)
+    return copied_bytes(env.disk, path.snapshot.directory, refs, request.root, env.backends, reuse)
 
 
 def reused_directories(disk: Disk, request: Request) -> list[str]:

@@ -248,7 +248,7 @@ def _restore_into(
     if path.snapshot.directory:
         reuse = reused_directories(disk, request)
         copied = copy_tables(
-            disk, path.snapshot.directory, fresh.store, manifest.tables, paths.root, env.places, reuse
+            disk, path.snapshot.directory, fresh.store, manifest.tables, paths.root, env.backends, reuse
         )
     replay = Replay(disk, fresh.store, manifest, path.line)
     reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)

@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 from neumann.config import Config
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.env.listen import check_bindable
 from neumann.env.programs import Programs
 from neumann.errors import NeumannError
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.server import access, protection, rpc
 from neumann.server.reload import Reload, Settings
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.restore import RestoreReport, restore
@@ -59,11 +59,11 @@ def run(source: str, target: Path, jobs: int, index: int) -> None:
         parse_target(None, index, None, False), str(target), "n1", "h1:7878", wal_dir=source, jobs=jobs
     )
     env = make_env()
-    assert isinstance(env.places, Places)
+    assert isinstance(env.backends, Backends)
     try:
         asyncio.run(restore(env, plan_restore(env, request)))
     finally:
-        env.places.close()
+        env.backends.close()
 
 
 def test_many_jobs_reach_what_one_does(place: tuple[Path, str], cluster: Cluster, tmp_path: Path) -> None:

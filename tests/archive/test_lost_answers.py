@@ -11,8 +11,8 @@ import pytest
 
 from neumann.archive.destinations import destination
 from neumann.archive.push import push
+from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from neumann.errors import Unavailable
 from tests import distant
 from tests.archive.pushing import Node, make_node
@@ -93,7 +93,7 @@ def node(tmp_path: Path) -> Node[RealDisk]:
 def test_a_put_whose_line_breaks_is_made_again(line: Line, node: Node[RealDisk], early: bool) -> None:
     """The store may have taken the put. The next one, which needs a free name, then finds the file itself."""
     root = f"s3://{distant.BUCKET}/lost-{early}"
-    places = Places(DISK)
+    places = Backends(DISK)
     line.early = early
     for path in node.files:
         line.puts_cut = 1
@@ -109,9 +109,9 @@ def test_a_put_whose_line_breaks_is_made_again(line: Line, node: Node[RealDisk],
 def test_a_line_that_stays_broken_is_a_failure_and_the_same_push_again_ends_it(
     line: Line, node: Node[RealDisk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("neumann.env.objects._TRIES", 1)
+    monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
     root = f"s3://{distant.BUCKET}/broken"
     line.puts_cut = 1
     with pytest.raises(Unavailable, match="the object store failed"):
-        push(DISK, node.history_path, destination(Places(DISK), root, b"12345678"))
-    assert push(DISK, node.history_path, destination(Places(DISK), root, b"12345678")).did == "there"
+        push(DISK, node.history_path, destination(Backends(DISK), root, b"12345678"))
+    assert push(DISK, node.history_path, destination(Backends(DISK), root, b"12345678")).did == "there"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import objects
-from neumann.env.objects import ObjectFiles
+from neumann.backends import s3 as objects
+from neumann.backends.s3 import ObjectFiles
 from neumann.errors import ConfigError
 from tests import distant
 

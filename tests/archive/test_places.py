@@ -24,8 +24,8 @@ import pytest
 from neumann.archive.destinations import Destination, destination
 from neumann.archive.push import PushResult, push
 from neumann.archive.sources import directory, source
+from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from neumann.errors import (
     BadInput,
     Corrupt,
@@ -48,7 +48,7 @@ class Ground:
     """A place of one kind. `put` writes there from outside."""
 
     kind: str
-    places: Places
+    places: Backends
     root: str
     put: Callable[[str, bytes], None]
 
@@ -72,9 +72,9 @@ def ground(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Ground]:
     """A place of each kind, with an empty `wal`."""
-    monkeypatch.setattr("neumann.env.ssh._PAUSES_S", (0.01,))
-    monkeypatch.setattr("neumann.env.objects._TRIES", 1)
-    places = Places(DISK)
+    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
+    places = Backends(DISK)
     kind = request.param
 
     def write(name: str, data: bytes) -> None:
@@ -177,7 +177,7 @@ def test_a_directory_that_was_made_in_the_console_of_a_store(
     for name in ("", "wal/", "snapshots/", "snapshots/one/", "snapshots/one/file"):
         url = f"{bucket.environ['AWS_ENDPOINT_URL']}/{distant.BUCKET}/{root}/{name}"
         urllib.request.urlopen(urllib.request.Request(url, method="PUT", data=b"")).close()
-    places, there = Places(DISK), f"s3://{distant.BUCKET}/{root}"
+    places, there = Backends(DISK), f"s3://{distant.BUCKET}/{root}"
     assert places.list(there) == ["snapshots", "wal"]
     assert places.list(f"{there}/snapshots") == ["one"] and places.list(f"{there}/snapshots/one") == ["file"]
     assert places.list(f"{there}/wal") == [] and places.stat(f"{there}/wal").is_directory
@@ -286,9 +286,9 @@ def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
 def test_a_host_that_does_not_answer_has_failed_and_is_not_empty(
     host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("neumann.env.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
     monkeypatch.setenv("NEUMANN_SSH", f"{host.environ['NEUMANN_SSH']} -p 1")
-    places = Places(DISK)
+    places = Backends(DISK)
     for ask in (places.list, places.exists, places.stat, places.open):
         with pytest.raises(Unavailable, match=r"backup could not be asked over ssh: .*Connection refused"):
             ask(f"backup:{tmp_path}")
@@ -326,7 +326,7 @@ def test_a_name_that_goes_away_during_a_listing(odd_ls: Callable[[str], None], t
     gone = "echo \"ls: cannot access '$3/y.tmp': No such file or directory\" >&2; exit 1"
     odd_ls(f"rm {tmp_path}/once 2>/dev/null && {{ {gone}; }}; exit 0")
     (tmp_path / "once").write_text("")
-    places = Places(DISK)
+    places = Backends(DISK)
     assert places.list(f"backup:{there}") == ["x"] and not (tmp_path / "once").exists()
     odd_ls(gone)
     with pytest.raises(Unavailable, match="could not be listed"):
@@ -362,7 +362,7 @@ def test_the_variables_of_the_other_account(odd_host: Callable[..., str], tmp_pa
     """Bug: with BLOCK_SIZE=1K, `ls` prints sizes in KiB, and files were read as shorter than they are."""
     there = odd_host("BLOCK_SIZE=1K QUOTING_STYLE=c TIME_STYLE=long-iso LC_ALL=de_DE.UTF-8 CLICOLOR_FORCE=1")
     (tmp_path / "there/a file").write_bytes(b"x" * 5000)
-    places = Places(DISK)
+    places = Backends(DISK)
     assert places.list(there) == ["a file"]
     assert places.stat(f"{there}/a file").size_bytes == 5000
     assert len(places.open(f"{there}/a file").pread(9999, 0)) == 5000
@@ -380,7 +380,7 @@ def test_an_old_sync(
         sync=sync + '[ $# = 0 ] || echo "sync: ignoring all arguments" >&2', uname=f"echo {system}"
     )
     node = make_node(DISK, str(tmp_path / "node"))
-    places = Places(DISK)
+    places = Backends(DISK)
     assert push(DISK, node.history_path, destination(places, there, b"12345678")).did == "copied"
     assert set(calls.read_text().splitlines()) == {"sync "}
     said = ["backup can't say when a file is on its disk: a power loss there may lose the newest files"]
@@ -391,7 +391,7 @@ def test_an_old_sync(
 def test_a_file_system_without_hard_links_is_named(odd_host: Callable[..., str], tmp_path: Path) -> None:
     there = odd_host(ln="echo \"ln: failed to create hard link 'x': Operation not permitted\" >&2; exit 1")
     node = make_node(DISK, str(tmp_path / "node"))
-    places = Places(DISK)
+    places = Backends(DISK)
     with pytest.raises(RefusedByState, match="is on a file system without hard links"):
         push(DISK, node.history_path, destination(places, there, b"12345678"))
     assert places.list(there) == []
@@ -406,7 +406,7 @@ def test_the_shared_connection_of_the_user_is_left_alone(
     config = tmp_path / "config"
     config.write_text(f"ControlMaster auto\nControlPath {tmp_path}/master\nInclude {host.config}\n")
     monkeypatch.setenv("NEUMANN_SSH", f"ssh -F {config}")
-    places = Places(DISK)
+    places = Backends(DISK)
     assert places.exists(f"backup:{tmp_path}/config")
     assert not (tmp_path / "master").exists()
     places.close()
@@ -418,8 +418,8 @@ def test_a_store_that_does_not_answer_has_failed_and_is_not_empty(
     """wal-g#1126 again: a place that can't be reached is not the end of an archive."""
     for name, value in {**bucket.environ, "AWS_ENDPOINT_URL": "http://127.0.0.1:1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("neumann.env.objects._TRIES", 1)
-    places = Places(DISK)
+    monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
+    places = Backends(DISK)
     for ask in (places.list, places.exists, places.stat, places.open):
         with pytest.raises(Unavailable, match="the object store failed"):
             ask(f"s3://{distant.BUCKET}/wal")
@@ -441,13 +441,13 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     there.mkdir()
     node = make_node(DISK, str(tmp_path / "node"))
     monkeypatch.setenv("NEUMANN_SSH", str(cut))
-    places = Places(DISK)
+    places = Backends(DISK)
     with pytest.raises(Corrupt, match="is not what is read back"):
         push(DISK, node.history_path, destination(places, f"backup:{there}", b"12345678"))
     places.close()
     assert list(there.iterdir()) == []
     monkeypatch.setenv("NEUMANN_SSH", ssh)
-    places = Places(DISK)
+    places = Backends(DISK)
     assert push(DISK, node.history_path, destination(places, f"backup:{there}", b"12345678")).did == "copied"
     places.close()
 
@@ -473,10 +473,10 @@ def test_a_connection_that_is_lost_is_made_again(
     host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading continues by itself. A lasting failure is reported, and does not look like an empty file."""
-    monkeypatch.setattr("neumann.env.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     (tmp_path / "file").write_bytes(b"x" * 1000)
-    places = Places(DISK)
+    places = Backends(DISK)
     files = places.host("backup:")
     assert files is not None and files.list(f"backup:{tmp_path}") == ["file"]
     assert files._shell is not None
@@ -493,7 +493,7 @@ def test_a_connection_that_is_lost_is_made_again(
 def test_a_missing_ssh_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NEUMANN_SSH", "/no/such/ssh")
     with pytest.raises(NeumannError, match="/no/such/ssh is not installed; install openssh-client"):
-        Places(DISK).list("backup:x")
+        Backends(DISK).list("backup:x")
 
 
 def test_a_full_host_keeps_nothing_of_the_file(
@@ -502,7 +502,7 @@ def test_a_full_host_keeps_nothing_of_the_file(
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     small, node = tmp_path / "small", make_node(DISK, str(tmp_path / "node"))
     small.mkdir()
-    places = Places(DISK)
+    places = Backends(DISK)
     if not host.run(f"mount -t tmpfs -o size=64k none {small}"):
         pytest.skip("needs root, to mount a small tmpfs")
     try:
@@ -522,5 +522,5 @@ def test_a_full_host_keeps_nothing_of_the_file(
 def test_the_extra_that_is_missing_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "botocore", None)
     with pytest.raises(NeumannError) as told:
-        Places(DISK).list("s3://bucket/wal")
+        Backends(DISK).list("s3://bucket/wal")
     assert str(told.value) == "botocore is not installed; pip install 'neumann[s3]'"

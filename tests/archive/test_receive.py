@@ -24,11 +24,11 @@ from neumann.archive.destinations import (
 )
 from neumann.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
 from neumann.archive.sources import source
+from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
 from neumann.env.lane import RealLane
 from neumann.env.net import RealNet
-from neumann.env.places import Places
 from neumann.errors import ArchiveGap, NotFound, Unavailable, WrongHistory
 from neumann.format import command, frame, names, special
 from neumann.format import history as history_format
@@ -266,7 +266,7 @@ async def test_to_another_host_and_to_a_store(
     (tmp_path / "there").mkdir()
     store = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
     place = f"backup:{tmp_path}/there" if kind == "host" else store
-    places, net = Places(DISK), RealNet()
+    places, net = Backends(DISK), RealNet()
     try:
         async with node_at(tmp_path) as (node, receiving):
             for _ in range(2):
@@ -444,7 +444,7 @@ def interleave(files: Any, target: Destination, random: Random, count: int) -> N
         except Unavailable:
             receivers[number] = None
             continue
-        found = check_log(Catalog(files, target.place), bodies=True)
+        found = check_log(Catalog(files, target.location), bodies=True)
         assert not found.wrong and [run.last_index for run in found.ranges] == [written]
         if min(one.last.index if one else 0 for one in receivers) == len(frames):
             return
@@ -466,7 +466,7 @@ def test_two_receivers_at_once_do_no_harm_in_a_store(
     """Bug: the late upload of a replaced leader was shorter than the object that it replaced."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
-    places = Places(DISK)
+    places = Backends(DISK)
     target = destination(places, f"s3://{distant.BUCKET}/{uuid.uuid4()}", b"12345678")
     history = history_format.encode(HISTORY)
     target.create(names.history_name(HISTORY.timeline), history)

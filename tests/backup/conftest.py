@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from tests import distant
 
 
@@ -33,6 +33,6 @@ def place(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.fixture
 def repository(place: str) -> Iterator[RepositoryFiles]:
     """The repository there."""
-    places = Places(RealDisk())
+    places = Backends(RealDisk())
     yield RepositoryFiles(places, place, random.randbytes(8))
     places.close()

@@ -6,13 +6,13 @@ import asyncio
 import random
 from pathlib import Path
 
+from neumann.backends.router import Backends
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file
-from neumann.env.places import Places
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
 from neumann.recovery.plan import Request, plan_restore
@@ -32,7 +32,7 @@ class Months:
         (self.path / "snapshots").mkdir(parents=True)
         self.cluster = Cluster.fresh(RealDisk(), str(root), 7, archive=f"{self.path}/wal")
         self.day = 0
-        self._places = Places(RealDisk())  # a client of an object store takes long to make
+        self._places = Backends(RealDisk())  # a client of an object store takes long to make
 
     def pass_days(self, days: int, every: int = 1) -> None:
         """Some log each day, and a backup on some days."""

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from neumann.backends.s3 import ObjectFiles
 from neumann.env.disk import RealDisk
-from neumann.env.objects import ObjectFiles
 
 _ON_DISK = ("rename", "link", "unlink", "remove_tree")
 _IN_STORE = ("put_object", "delete_object", "complete_multipart_upload")

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from neumann import sync
+from neumann.backends.router import Backends
 from neumann.backup.create import remove_leftovers
 from neumann.backup.repository import BEGUN, CLUSTER, CONDEMNED, RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from tests import distant
 from tests.cli.conftest import Admin, Server, run_admin
 from tests.procedures.cluster import BIN, Cluster
@@ -71,7 +71,7 @@ def test_the_next_backup_moves_only_what_changed(
 def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin, tmp_path: Path) -> None:
     """Whatever a killed one leaves is no backup, and is used again. It is cleaned up a day later."""
     (tmp_path / "repo").mkdir()
-    repository = RepositoryFiles(Places(RealDisk()), f"{tmp_path}/repo", b"x")
+    repository = RepositoryFiles(Backends(RealDisk()), f"{tmp_path}/repo", b"x")
     command = [BIN / "neumann-admin", "backup-create", "--repo", f"{tmp_path}/repo", "--format", "json"]
     environ = {**os.environ, "NEUMANN_ADMIN": server.url}
     killed = subprocess.Popen(command, env=environ, stdout=subprocess.PIPE)
@@ -90,7 +90,7 @@ def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin,
     assert remove_leftovers(repository, left["begun_ns"] + 3600 * 10**9) == []
     assert len(remove_leftovers(repository, left["begun_ns"] + 86_400 * 10**9)) == 1
     assert repository.backups() == made and not repository.read_records(BEGUN)
-    assert typed("backup-verify", "--repo", repository.place).code == 0
+    assert typed("backup-verify", "--repo", repository.location).code == 0
 
 
 def test_a_condemned_table_gets_a_copy_of_its_own(
@@ -100,7 +100,7 @@ def test_a_condemned_table_gets_a_copy_of_its_own(
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     place = f"s3://{distant.BUCKET}/condemned"
-    repository = RepositoryFiles(Places(RealDisk()), place, b"x")
+    repository = RepositoryFiles(Backends(RealDisk()), place, b"x")
     assert typed("backup-create", "--repo", place).code == 0
     files = [f"tables/{name}" for name in repository.files.list(f"{place}/tables")]
     repository.write_record(CONDEMNED, "x", {"files": files, "condemned_ns": 0})

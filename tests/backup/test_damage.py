@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backends.router import Backends
 from neumann.backup.repository import CHECK, RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from tests.cli.conftest import Admin, Server, run_admin
 
 PROOFS = (("backup-verify", "--restore"), ("drill",))
@@ -58,7 +58,7 @@ def test_a_sound_repository_is_proven(repo: Path, typed: Admin, tmp_path: Path) 
     drilled = typed("drill", "--repo", repo, "--textfile", metrics, "--format", "json")
     assert drilled.code == 0 and drilled.json["newest"]["rows"] == 3, drilled
     assert "neumann_drill_success 1\n" in metrics.read_text()
-    checks = RepositoryFiles(Places(RealDisk()), str(repo), b"x").read_records(CHECK).values()
+    checks = RepositoryFiles(Backends(RealDisk()), str(repo), b"x").read_records(CHECK).values()
     assert [(one["kind"], one["error"]) for one in checks] == [("restore", ""), ("drill", "")]
     assert list(tmp_path.iterdir()) == [metrics]
 

@@ -139,11 +139,11 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
 def read_tree(repository: RepositoryFiles, folder: str) -> dict[str, bytes]:
     """All files of a repository by their paths."""
     found: dict[str, bytes] = {}
-    for name in repository.files.list(f"{repository.place}/{folder}".rstrip("/")):
+    for name in repository.files.list(f"{repository.location}/{folder}".rstrip("/")):
         path = f"{folder}{name}"
         data = (
             None
-            if repository.files.stat(f"{repository.place}/{path}").is_directory
+            if repository.files.stat(f"{repository.location}/{path}").is_directory
             else repository.read(path)
         )
         found |= read_tree(repository, f"{path}/") if data is None else {path: data}

@@ -8,6 +8,7 @@ import pytest
 
 from neumann.archive.destinations import destination
 from neumann.archive.push import push
+from neumann.backends.s3 import ObjectFiles
 from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
@@ -15,7 +16,6 @@ from neumann.backup.policy import Keep
 from neumann.backup.repository import PIN
 from neumann.cli.archive import survey_facts
 from neumann.env.disk import RealDisk
-from neumann.env.objects import ObjectFiles
 from neumann.recovery.catalog import Catalog, check_log
 from neumann.recovery.path import survey
 from tests.backup.months import Months
@@ -87,7 +87,7 @@ def test_a_push_does_not_list_a_store(tmp_path, repository, monkeypatch):
     copy(months.repository(), repository, lambda: 0)
     months.pass_days(1)
     listings = count_calls(monkeypatch, ObjectFiles, "list")
-    target = destination(repository.files, f"{repository.place}/wal", b"x")
+    target = destination(repository.files, f"{repository.location}/wal", b"x")
     assert push(RealDisk(), str(segment_files(f"{months.path}/wal")[-1]), target).did == "copied"
     assert not listings
 

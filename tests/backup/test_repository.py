@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from neumann import sync
+from neumann.backends.router import Backends
 from neumann.backup.repository import BACKUP, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.places import Places
 from neumann.errors import Corrupt, NotFound
 from neumann.snapshot.publish import list_published
 from neumann.snapshot.verify import verify_snapshot
@@ -50,7 +50,7 @@ def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
 
 def test_a_damaged_or_misplaced_record_is_no_missing_one(tmp_path: Path) -> None:
     """Every changed byte is found, and a record under the name of another."""
-    repository = RepositoryFiles(Places(RealDisk()), str(tmp_path), b"x")
+    repository = RepositoryFiles(Backends(RealDisk()), str(tmp_path), b"x")
     repository.write_record(PIN, "5-1", {"until": None})
     repository.write_record(PIN, "5-1", {"until": "später"})
     assert repository.read_records(PIN) == {"5-1": {"until": "später"}}

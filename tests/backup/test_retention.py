@@ -94,8 +94,8 @@ def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_
     left = repository.backups()
     assert len(left) == 2 and check_repository(repository).wrong == []
     if repository.is_store:
-        assert set(files.list(f"{repository.place}/tables")) == left[0].tables | left[1].tables
-    assert len(files.list(f"{repository.place}/wal")) < len(files.list(f"{months.path}/wal"))
+        assert set(files.list(f"{repository.location}/tables")) == left[0].tables | left[1].tables
+    assert len(files.list(f"{repository.location}/wal")) < len(files.list(f"{months.path}/wal"))
 
 
 def test_what_is_pinned_within_the_hour_stays(tmp_path: Path) -> None:

@@ -17,10 +17,11 @@ from neumann.config import (
     StoreConfig,
     WalConfig,
 )
-from neumann.env import Env, real_env
+from neumann.env import Env
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
 from neumann.replica.replica import Replica
+from neumann.runtime import real_env
 from neumann.server import rpc
 from tests.ports import free_ports
 

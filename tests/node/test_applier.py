@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from neumann.config import Config, StoreConfig
-from neumann.env import Env, File, real_env
+from neumann.env import Env, File
 from neumann.env.disk import RealDisk
 from neumann.format.command import VALUE, encode_put, pack_value, row_key
 from neumann.format.frame import Frame
@@ -26,6 +26,7 @@ from neumann.replica.opening import open_replica
 from neumann.replica.peers import Peers
 from neumann.replica.proposer import Proposer
 from neumann.replica.replica import make_core
+from neumann.runtime import real_env
 from neumann.upkeep.repair import ReplicaRepair, SealedSegments
 from tests.node.context import LoneContext
 from tests.node.nodes import config_of, one_node, put, unhandled_errors, until

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from neumann import config
-from neumann.env import real_env
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
@@ -22,6 +21,7 @@ from neumann.recovery.catalog import Catalog, check_log
 from neumann.replica import applier
 from neumann.replica.applier import ArchiveLag
 from neumann.replica.replica import Replica
+from neumann.runtime import real_env
 from tests.node.nodes import (
     TIMEOUT_S,
     config_of,

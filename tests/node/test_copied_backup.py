@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import real_env
 from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.runtime import real_env
 from tests.node.nodes import config_of, keys_of, one_node, start, write_rows
 
 

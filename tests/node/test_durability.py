@@ -14,7 +14,7 @@ from typing import cast
 from unittest.mock import patch
 
 from neumann.config import Config
-from neumann.env import Disk, File, real_env
+from neumann.env import Disk, File
 from neumann.env.disk import RealDisk
 from neumann.errors import StorageFailed
 from neumann.format import frame as frame_format
@@ -26,6 +26,7 @@ from neumann.format.node_files import SyncMark, Vote
 from neumann.replica.durability import Durability, SyncMarkWriter
 from neumann.replica.peers import Peers
 from neumann.replica.replica import Replica
+from neumann.runtime import real_env
 from neumann.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.node.context import LoneContext
 from tests.node.nodes import configs_of, is_formed, leads, start, until, write_rows

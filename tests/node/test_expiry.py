@@ -13,10 +13,10 @@ import pytest
 import neumann
 from neumann import Extend, Put
 from neumann.client import Held
-from neumann.env import real_env
 from neumann.env.clock import RealClock
 from neumann.errors import BadInput, ConditionFailed, LockLost
 from neumann.format.command import EXPIRY_TABLE
+from neumann.runtime import real_env
 from tests.node.nodes import cluster, leads
 
 

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, StorageFailed
 from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.recovery import adopt
+from neumann.runtime import real_env
 from neumann.snapshot.publish import list_published
 from tests.node.nodes import config_of, configs_of, start, until
 from tests.sim.disk import SimDisk

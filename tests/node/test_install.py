@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.format.message import SnapshotOffer
 from neumann.node import host
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.snapshot import transfer
 from neumann.snapshot.publish import list_published
 from tests.node.nodes import config_of, configs_of, keys_of, leads, one_node, start, until, write_rows

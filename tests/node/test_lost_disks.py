@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from neumann.config import BackupConfig, Config
-from neumann.env import Env, real_env
+from neumann.env import Env
 from neumann.errors import Unavailable
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from tests.node.nodes import config_of, leads, until
 
 
@@ -43,7 +44,7 @@ async def test_a_place_that_can_not_be_read_is_not_taken_for_an_empty_one(
             raise Unavailable("the network is down")
         return []
 
-    monkeypatch.setattr(env.places, "list", listed)
+    monkeypatch.setattr(env.backends, "list", listed)
     monkeypatch.setattr("neumann.node.host._LOOK_AGAIN_S", 0.05)
     node = await Node.start(protected(tmp_path, tmp_path / "place"), env, bootstrap=True)
     try:

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from neumann.config import Config
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.node.startup import Action, Answer, DiskState, look
 from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.runtime import real_env
 from tests.node.nodes import (
     Running,
     cluster,

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.env.doors import File
 from neumann.env.files import read_file, write_new
@@ -18,6 +17,7 @@ from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names, node_files
 from neumann.format.names import Paths
 from neumann.replica.opening import open_replica
+from neumann.runtime import real_env
 from tests.crash.runs import make
 from tests.crash.witness import LIMIT_S, Witness
 from tests.node.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows

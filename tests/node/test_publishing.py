@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from neumann.config import Config
-from neumann.env import real_env
 from neumann.env.disk import RealDisk
 from neumann.format import names
 from neumann.format.command import encode_put, pack_value
 from neumann.node import host
 from neumann.node.node import Node
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.runtime import real_env
 from neumann.snapshot import publish
 from tests.node.nodes import config_of, one_node, put, rounds, until
 

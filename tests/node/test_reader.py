@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from neumann.config import Config, RaftConfig
-from neumann.env import real_env
 from neumann.errors import (
     BackPressure,
     NeumannError,
@@ -28,6 +27,7 @@ from neumann.machine.state import MachineState
 from neumann.replica import reader
 from neumann.replica.answers import FutureSink
 from neumann.replica.reader import READ_INDEX, Reader
+from neumann.runtime import real_env
 from neumann.store.store import Store
 from neumann.upkeep.repair import Repair
 from tests.node.context import LoneContext

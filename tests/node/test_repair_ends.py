@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from neumann.env import Env, real_env
+from neumann.env import Env
 from neumann.env.doors import DoneCallback
 from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.command import ABSENT, encode_put, pack_value
 from neumann.format.names import Paths
+from neumann.runtime import real_env
 from neumann.upkeep.metrics import Metrics
 from neumann.upkeep.repair import Repair, _DamagedFile
 from tests.node.nodes import TIMEOUT_S, cluster, leads, until

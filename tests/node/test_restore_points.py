@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import File, real_env
+from neumann.env import File
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from tests.node.nodes import config_of, one_node, put, until
 
 

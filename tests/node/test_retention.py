@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import File, real_env
+from neumann.env import File
 from neumann.env.disk import RealDisk
 from neumann.replica import archiving
+from neumann.runtime import real_env
 from tests.node.nodes import config_of, one_node, put, unhandled_errors, until
 
 

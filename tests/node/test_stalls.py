@@ -16,13 +16,14 @@ from typing import Any
 import pytest
 
 from neumann.config import SnapshotConfig
-from neumann.env import Env, File, Lane, real_env
+from neumann.env import Env, File, Lane
 from neumann.env.disk import RealDisk, RealFile
 from neumann.env.jobs import RealJobs
 from neumann.env.lane import RealLane
 from neumann.errors import NeumannError
 from neumann.format.command import ABSENT, encode_put, pack_value, row_key
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.store.store import COLD
 from tests.node.nodes import Running, configs_of, is_formed, leads, put, start, until
 

@@ -12,11 +12,11 @@ import random
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from neumann.backends.router import Backends
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.env.doors import Disk, Env
 from neumann.env.files import read_file, write_new
-from neumann.env.places import Places
 from neumann.errors import Unavailable
 from neumann.format import command as command_format
 from neumann.format import frame as frame_format
@@ -94,7 +94,7 @@ def make_env(disk: Disk | None = None, now_ns: int = T0 + 3600 * SECOND, peers: 
         jobs=None,  # type: ignore[arg-type]
         lane=None,  # type: ignore[arg-type]
         run_command=None,  # type: ignore[arg-type]
-        places=disk or Places(real),
+        backends=disk or Backends(real),
     )
 
 

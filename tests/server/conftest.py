@@ -13,8 +13,8 @@ import aiohttp
 import pytest
 
 from neumann.config import Config, LimitsConfig, NodeConfig, RaftConfig, SecurityConfig
-from neumann.env import real_env
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server.http import Answer, answer
 from neumann.server.request import Request

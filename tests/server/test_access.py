@@ -22,11 +22,11 @@ from click.testing import CliRunner
 import neumann
 from neumann.cli import verbs
 from neumann.config import ROLES, Config, SecurityConfig
-from neumann.env import real_env
 from neumann.env.tls import client_context
 from neumann.errors import ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format import command, rpc
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server import rpc as rpc_server
 from neumann.server.access import ANYBODY, METHODS, Access, load

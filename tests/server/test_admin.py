@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 
 from neumann.config import Config, LogConfig, SecurityConfig
-from neumann.env import real_env
 from neumann.errors import ConfigError, InUse
 from neumann.node.node import Node
+from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server.access import Access
 from neumann.server.metrics import METRICS, PREFIX

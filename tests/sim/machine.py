@@ -248,7 +248,7 @@ class Machine:
             jobs=SimJobs(self._loop, self.disk, self.pace, random()),
             lane=lambda _: SimLane(process, self.pace, random()),
             run_command=self._shell(random()),
-            places=Mounts(self.disk, self._shared, SHARED_ROOT),
+            backends=Mounts(self.disk, self._shared, SHARED_ROOT),
         )
 
     def _shell(self, random: Random) -> SimCommands:

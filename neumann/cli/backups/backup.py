@@ -184,7 +184,7 @@ def _wait_archived(call: Call, repository: RepositoryFiles, manifest: Manifest) 
         raise
     catalog = open_log(repository)
     if catalog.is_empty:
-        call.note(f"{repository.place} has no log: between its backups it brings no moment back")
+        call.note(f"{repository.location} has no log: between its backups it brings no moment back")
         return True
     own = catalog.segments(manifest.history.timeline)
     end = catalog.scan(own[-1], bodies=False).last.index if own else 0

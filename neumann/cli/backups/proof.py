@@ -36,7 +36,7 @@ from neumann.backup.verify import (
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import ask_archived, open_repository, repo_option
-from neumann.env import priority, real_env
+from neumann.env import priority
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import (
@@ -53,6 +53,7 @@ from neumann.recovery.catalog import exit_code_of
 from neumann.recovery.coverage import Archived, check_cluster, check_end, check_rows
 from neumann.recovery.replay import ContentSummary
 from neumann.recovery.targets import LATEST
+from neumann.runtime import real_env
 
 _LASTING = (ArchiveGap, BeyondArchive, Corrupt, FormatTooNew, NotFound, WrongHistory)
 """What is wrong with the repository itself."""
@@ -172,10 +173,10 @@ def _has_all(call: Call, index: int) -> bool:
 def _compare_with_cluster(repository: RepositoryFiles, found: Found, said: Archived) -> None:
     """The cluster knows of files that are missing at the end of the archive."""
     catalog = found.survey.catalog
-    check_cluster(repository.place, catalog, said)
+    check_cluster(repository.location, catalog, said)
     windows = found.survey.recoverable.get(said.timeline, ())
-    check_end(repository.place, said, said.timeline, windows[-1].last_index if windows else 0)
-    check_rows(repository.place, catalog, said)
+    check_end(repository.location, said, said.timeline, windows[-1].last_index if windows else 0)
+    check_rows(repository.location, catalog, said)
 
 
 async def _restore(repository: RepositoryFiles, proof: _Proof, found: Found) -> None:
@@ -184,7 +185,7 @@ async def _restore(repository: RepositoryFiles, proof: _Proof, found: Found) -> 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's waits for the end of a replay
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the scratch directory
     env = real_env()
-    env.places = repository.files  # with its connections, which end with it
+    env.backends = repository.files  # with its connections, which end with it
     try:
         with _scratch() as scratch:
             await prove_backup(env, repository, proof.backup, proof.content, scratch)

@@ -79,7 +79,7 @@ def backup_list(call: Call, repo: str | None) -> None:
         wrong = seen.check.wrong + seen.unreachable
         restored = [check for check in found.checks if check.kind != READ and not check.error]
         body = {
-            "repo": repository.place,
+            "repo": repository.location,
             **survey_facts(seen, wrong),
             "backups": [_backup_facts(repository, found, expiry, backup) for backup in found.backups],
             "checks": [_check_facts(check) for check in found.checks[:_CHECKS_SHOWN]],
@@ -201,7 +201,7 @@ def expire(call: Call, confirm: bool, keep_days: int | None, keep_min: int | Non
     with open_repository(call, repo) as repository:
         found = inventory.take(repository, running)
         expiry = expire_engine.prepare(repository, found, keep, time.time_ns())
-        body = {"repo": repository.place, "done": confirm, **_expiry_facts(expiry)}
+        body = {"repo": repository.location, "done": confirm, **_expiry_facts(expiry)}
         if confirm:
             with output.progress("deleting", quiet=call.quiet) as advance:
                 done = expire_engine.carry_out(repository, expiry, keep, time.time_ns, running, advance)
@@ -299,7 +299,7 @@ def backup_copy(call: Call, target: str, repo: str | None) -> None:
     with open_repository(call, repo) as source, open_repository(call, local(target)) as other:
         with output.progress("copying", quiet=call.quiet) as advance:
             done = copy_engine.copy(source, other, time.time_ns, advance)
-        body = {**done._asdict(), "place": other.place, "wrong": [str(error) for error in done.wrong]}
+        body = {**done._asdict(), "place": other.location, "wrong": [str(error) for error in done.wrong]}
     call.show(body, lambda: _copy_text(body))
     if done.wrong:
         click.get_current_context().exit(exit_code_of(done.wrong))

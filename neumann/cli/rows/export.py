@@ -21,6 +21,7 @@ from typing import Any, Protocol, TextIO
 
 import click
 
+from neumann.backends.router import is_elsewhere
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
@@ -36,8 +37,6 @@ from neumann.cli.directories import (
 )
 from neumann.cli.offline import open_newest, open_snapshot
 from neumann.cli.rows import many
-from neumann.env import real_env
-from neumann.env.places import is_elsewhere
 from neumann.errors import BadInput, NotFound
 from neumann.format import values
 from neumann.format.command import prefix_end, row_key, split_row_key
@@ -45,6 +44,7 @@ from neumann.format.times import time_text
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.restore import restore
 from neumann.recovery.targets import parse_target
+from neumann.runtime import real_env
 from neumann.store.view import View
 
 _JOBS = 4

@@ -24,9 +24,9 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from neumann.backends.remote import SCHEME, RemoteFile
 from neumann.env.doors import FileStat
 from neumann.env.files import no_file
-from neumann.env.remote import SCHEME, RemoteFile
 from neumann.errors import ConfigError, NeumannError, NotFound, Unavailable
 
 _TRIES = 4

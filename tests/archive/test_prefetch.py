@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env import prefetch
+from neumann.backends import prefetch
+from neumann.backends.prefetch import Prefetcher
 from neumann.env.disk import RealDisk
 from neumann.env.doors import File
-from neumann.env.prefetch import Prefetcher
 
 
 class SlowDisk(RealDisk):

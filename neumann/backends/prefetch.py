@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
+from neumann.backends.router import Backends
 from neumann.env.doors import Files
 from neumann.env.files import read_file
-from neumann.env.places import Places
 
 if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor
@@ -35,7 +35,7 @@ class Prefetcher:
         self._jobs = jobs
         self._threads: ThreadPoolExecutor | None = None
         self._own = threading.local()
-        self._opened: list[Places] = []
+        self._opened: list[Backends] = []
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
@@ -120,9 +120,9 @@ class Prefetcher:
 
     def _files_here(self) -> Files:
         """The files for this thread alone: an ssh connection takes one command at a time."""
-        if not isinstance(self._files, Places):
+        if not isinstance(self._files, Backends):
             return self._files
-        here: Places | None = getattr(self._own, "places", None)
+        here: Backends | None = getattr(self._own, "places", None)
         if here is None:
             here = self._own.places = self._files.another()
             self._opened.append(here)

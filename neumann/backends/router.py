@@ -9,13 +9,13 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from neumann.backends.remote import SCHEME, ReadAhead
 from neumann.env.disk import RealDisk
 from neumann.env.doors import Files, FileStat, ReadableFile
-from neumann.env.remote import SCHEME, ReadAhead
 
 if TYPE_CHECKING:
-    from neumann.env.objects import ObjectFiles
-    from neumann.env.ssh import SshFiles
+    from neumann.backends.s3 import ObjectFiles
+    from neumann.backends.ssh import SshFiles
 
 _HOST_PATH = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.@-]*):.*", re.DOTALL)
 
@@ -31,7 +31,7 @@ def is_elsewhere(path: str) -> bool:
     return path.startswith(SCHEME) or bool(host_of(path))
 
 
-class Places:
+class Backends:
     """See the module, and doors.Files."""
 
     def __init__(self, disk: RealDisk) -> None:
@@ -59,7 +59,7 @@ class Places:
         """The files of the host in `path`, or None if it names none."""
         host = host_of(path)
         if host and host not in self._hosts:
-            from neumann.env.ssh import SshFiles
+            from neumann.backends.ssh import SshFiles
 
             self._hosts[host] = SshFiles(host)
         return self._hosts.get(host)
@@ -69,15 +69,15 @@ class Places:
         if not path.startswith(SCHEME):
             return None
         if self._objects is None:
-            from neumann.env.objects import ObjectFiles
+            from neumann.backends.s3 import ObjectFiles
 
             self._objects = ObjectFiles()
         return self._objects
 
-    def another(self) -> Places:
+    def another(self) -> Backends:
         """The same places for another thread, with its own connections to hosts. Listings are copied; one
         client of the object store serves all threads."""
-        made = Places(self.disk)
+        made = Backends(self.disk)
         made._hosts = {host: files.another() for host, files in self._hosts.items()}
         made._objects = self._objects
         return made

@@ -26,9 +26,9 @@ import time
 from collections.abc import Sequence
 from typing import IO
 
+from neumann.backends.remote import RemoteFile
 from neumann.env.doors import KINDS, FileStat
 from neumann.env.files import no_file
-from neumann.env.remote import RemoteFile
 from neumann.errors import NeumannError, Unavailable
 from neumann.format.names import PART
 

@@ -1,0 +1,46 @@
+"""Assembles the real implementations of env/ and backends/ into an `Env`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from neumann.backends.router import Backends
+from neumann.env.clock import RealClock, RealEntropy
+from neumann.env.disk import RealDisk
+from neumann.env.doors import Env
+
+if TYPE_CHECKING:
+    from neumann.env.tls import Tls
+
+
+def real_env(tls: Tls | None = None) -> Env:
+    """The Env of a node; call it on the running event loop. `tls`: how to dial other nodes."""
+    from neumann.env.command import run_command
+    from neumann.env.jobs import RealJobs
+    from neumann.env.lane import RealLane
+    from neumann.env.net import RealNet
+
+    disk = RealDisk()
+    return Env(
+        clock=RealClock(),
+        entropy=RealEntropy(),
+        disk=disk,
+        net=RealNet(tls),
+        jobs=RealJobs(),
+        lane=RealLane,
+        run_command=run_command,
+        backends=Backends(disk),
+    )
+
+
+class _Missing:
+    """Stands in for a part of the Env that a command does not use."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise AssertionError(f"work on files alone has no {name}")
+
+
+def file_env() -> Env:
+    """An Env for work on files alone. Importing asyncio for the rest takes as long as a small restore."""
+    disk, absent = RealDisk(), cast(Any, _Missing())
+    return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, Backends(disk))
