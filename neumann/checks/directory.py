@@ -1,19 +1,20 @@
-"""Reads every byte of a data directory and names what is damaged. Changes nothing.
+"""Reads every byte of a data directory and reports corrupt files. Changes nothing.
 
-It works beside a running server. As at a start, the sync mark decides how far the log is read: a batch above
-it may be half written. After an orderly stop the log ends at the mark, and anything behind it is damage. The
-server may drop a file meanwhile, and a truncation lowers the mark before it cuts: so what looks damaged is
-read a second time. `Report.not_read` names what was not read.
+It works beside a running server. As at startup, the sync mark decides how far the log is read: a batch after
+it may be half written. After a clean shutdown the log ends at the mark, and any data after it is corruption.
+The server may delete a file concurrently, and a truncation lowers the mark before it cuts the log, so a
+problem counts only if a second pass finds it too.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from neumann.checks.state import State, state_in
 from neumann.env.doors import Disk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, FormatTooNew, NotFound
@@ -27,32 +28,28 @@ from neumann.format.ids import LogPoint, Timeline
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
+from neumann.progress import Progress
 from neumann.snapshot.publish import list_published
 from neumann.store.table_reader import Table
 from neumann.wal.scan import scan, used_bytes
 from neumann.wal.segment import Segment
 from neumann.wal.verify import verify_segment
 
-Advance = Callable[[int, int], None]
-
 _REMEDY_MEMBER = (
-    "neumann-admin rejoin on this node fetches a good copy from the cluster; "
-    "a sole voter is brought back by neumann-admin wal-replay"
+    "run neumann-admin rejoin on this node to fetch an intact copy from the cluster; "
+    "restore a single node with neumann-admin wal-replay"
 )
-_BEHIND = "behind the end that an orderly stop left the log with"
-_REMEDY_SLOTS = "the next start makes both slots equal; if neither is readable: neumann-admin rejoin"
-_REMEDY_RESTORED = "it only keeps the same restore from being done twice: delete it"
-_REMEDY_JOURNAL = "do again what was begun here: wal-replay, init-cluster or rejoin"
-_REMEDY_NOTE = "delete it: the node writes it anew"
-_REMEDY_HISTORY = "delete it: it is written anew before it is archived"
+_AFTER_END = "data after the end of a cleanly closed log"
+_REMEDY_SLOTS = "the next start repairs one bad slot; if neither is readable, run neumann-admin rejoin"
+_REMEDY_RESTORED = "delete it: it only prevents the same restore from running twice"
+_REMEDY_JOURNAL = "rerun the interrupted command: wal-replay, init-cluster or rejoin"
+_REMEDY_REWRITTEN = "delete it: the node writes it again"
+_REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a corrupt snapshot"
 _KINDS = ("state", "log", "manifests", "tables", "snapshots")
-_REMEDY_PUBLISHED = (
-    "the running node links missing files again within a minute; a damaged copy: delete that directory"
-)
 
 
 class Damage(NamedTuple):
-    """One damaged file or directory. `offset` and `first_index` say where, if that is known."""
+    """One corrupt file or directory. `offset` and `first_index` locate the corruption, if known."""
 
     path: str
     message: str
@@ -78,66 +75,78 @@ class Scope:
 
 @dataclass(slots=True)
 class Report:
-    """What was read, by kind of file; what is damaged; and what was not read."""
+    """What was read, by kind of file; what is corrupt; and what was skipped. `state` describes the rows, if
+    they were requested and all files are intact."""
 
     data_dir: str
     scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _KINDS})
     damage: list[Damage] = field(default_factory=list)
     not_read: list[str] = field(default_factory=list)
-    advance: Advance | None = None
-    expected_bytes: int = 0
+    state: State | None = None
+
+
+def verify_directory(
+    disk: Disk, root: str, progress: Progress | None = None, content: bool = False
+) -> Report:
+    """Read all of a data directory except aside/, and with `content` all rows too. `progress` counts bytes.
+    NotFound if it is not a data directory."""
+    paths = Paths(root)
+    if not (disk.exists(paths.raft) or disk.exists(paths.store)):
+        raise NotFound(f"{root} is not a data directory", remedy="pass the node's directory as --data-dir")
+    report = _read_all(disk, paths, progress)
+    if suspects := {damage.path for damage in report.damage}:
+        report = _read_all(disk, paths, progress)
+        report.damage = [damage for damage in report.damage if damage.path in suspects]
+    if content and not report.damage:
+        try:
+            report.state = state_in(disk, paths)
+        except Corrupt as error:
+            report.damage.append(Damage(paths.store, error.message, error.remedy))
+    return report
+
+
+@dataclass
+class _Pass:
+    """One pass over all files."""
+
+    disk: Disk
+    paths: Paths
+    report: Report
+    progress: Progress | None
+    expected_bytes: int
 
     @contextmanager
     def checking(self, path: str, remedy: str) -> Iterator[None]:
-        """Around the check of one file: an error becomes Damage, a missing file was dropped meanwhile."""
+        """Record an error in the check of one file. A missing file was deleted by the running server."""
         try:
             yield
         except FileNotFoundError:
             return
         except (Corrupt, FormatTooNew) as error:
-            offset, first = (error.detail.get(name) for name in ("offset", "first_index"))
-            self.damage.append(
-                Damage(
-                    path,
-                    error.message,
-                    error.remedy or remedy,
-                    offset if isinstance(offset, int) else None,
-                    first if isinstance(first, int) else None,
-                )
+            details = (error.detail.get(name) for name in ("offset", "first_index"))
+            offset, first_index = (value if isinstance(value, int) else None for value in details)
+            self.report.damage.append(
+                Damage(path, error.message, error.remedy or remedy, offset, first_index)
             )
         finally:
-            if self.advance is not None:
-                self.advance(sum(scope.bytes for scope in self.scopes.values()), self.expected_bytes)
+            if self.progress is not None:
+                self.progress(sum(scope.bytes for scope in self.report.scopes.values()), self.expected_bytes)
 
 
-def verify_directory(disk: Disk, root: str, advance: Advance | None = None) -> Report:
-    """Read all of a data directory but aside/. NotFound if it holds no state. `advance` gets bytes."""
-    paths = Paths(root)
-    if not (disk.exists(paths.raft) or disk.exists(paths.store)):
-        raise NotFound(f"{root} holds no state of a node", remedy="name the node's --data-dir")
-    first = _read_all(disk, paths, advance)
-    if not first.damage:
-        return first
-    second = _read_all(disk, paths, advance)
-    lasting = {damage.path for damage in first.damage}
-    second.damage = [damage for damage in second.damage if damage.path in lasting]
-    return second
+def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
+    files = [f"{folder}/{name}" for folder in (paths.wal, paths.store) for name in disk.list(folder)]
+    run = _Pass(disk, paths, Report(paths.root), progress, sum(_stat(disk, path)[0] for path in files))
+    mark = _verify_node_files(run)
+    _verify_log(run, mark)
+    _verify_store(run)
+    _verify_published(run)
+    _note_unread(disk, paths, run.report)
+    return run.report
 
 
-def _read_all(disk: Disk, paths: Paths, advance: Advance | None) -> Report:
-    report = Report(paths.root, advance=advance)
-    for directory in (paths.wal, paths.store):
-        report.expected_bytes += sum(_stat(disk, f"{directory}/{name}")[0] for name in disk.list(directory))
-    mark = _verify_node_files(disk, paths, report)
-    _verify_log(disk, paths, mark, report)
-    _verify_store(disk, paths, report)
-    _verify_published(disk, paths, report)
-    _note_unread(disk, paths, report)
-    return report
-
-
-def _verify_node_files(disk: Disk, paths: Paths, report: Report) -> SyncMark | None:
+def _verify_node_files(run: _Pass) -> SyncMark | None:
     """The files beside the log. Returns the sync mark, if there is one."""
+    disk, paths, report = run.disk, run.paths, run.report
     scope, mark = report.scopes["state"], None
     histories = [f"{paths.raft}/{name}" for name in disk.list(paths.raft) if names.parse_history(name)]
     for path, decode, remedy in (
@@ -145,12 +154,12 @@ def _verify_node_files(disk: Disk, paths: Paths, report: Report) -> SyncMark | N
         (paths.restored, restored_format.decode, _REMEDY_RESTORED),
         (paths.diverged, node_files.decode_diverged, _REMEDY_MEMBER),
         (paths.journal, journal_format.decode, _REMEDY_JOURNAL),
-        (paths.archived, node_files.decode_note, _REMEDY_NOTE),
-        (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_NOTE),
-        (f"{paths.store}/pair", node_files.decode_note, _REMEDY_NOTE),
-        *((path, history_format.decode, _REMEDY_HISTORY) for path in histories),
+        (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
+        (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
+        (f"{paths.store}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
+        *((path, history_format.decode, _REMEDY_REWRITTEN) for path in histories),
     ):
-        with report.checking(path, remedy):
+        with run.checking(path, remedy):
             data = read_file(disk, path)
             decode(data, path)
             scope.add(len(data))
@@ -158,7 +167,7 @@ def _verify_node_files(disk: Disk, paths: Paths, report: Report) -> SyncMark | N
         (paths.vote, node_files.decode_vote_slot),
         (paths.sync_mark, node_files.decode_mark_slot),
     ):
-        with report.checking(path, _REMEDY_SLOTS):
+        with run.checking(path, _REMEDY_SLOTS):
             data = read_file(disk, path)
             if path == paths.sync_mark:
                 mark = node_files.decode_mark(data, path)[1]
@@ -170,19 +179,20 @@ def _verify_node_files(disk: Disk, paths: Paths, report: Report) -> SyncMark | N
     return mark
 
 
-def _verify_log(disk: Disk, paths: Paths, mark: SyncMark | None, report: Report) -> None:
+def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
+    disk, paths, report = run.disk, run.paths, run.report
     ends: dict[Timeline, LogPoint] = {}
     for name in disk.list(paths.wal):
         path, parsed = f"{paths.wal}/{name}", names.parse_segment(name)
         if parsed is None:
             continue
         timeline, first_index = parsed
-        with report.checking(path, _REMEDY_MEMBER):
+        with run.checking(path, _REMEDY_MEMBER):
             if mark is not None and first_index > mark.segment_first:
                 if not mark.clean:
-                    report.not_read.append(f"{path}: behind entry {mark.index}, which the sync mark names")
+                    report.not_read.append(f"{path}: after the last synced entry, {mark.index}")
                     continue
-                raise Corrupt(f"{path}: {_BEHIND}", detail={"first_index": first_index})
+                raise Corrupt(f"{path}: {_AFTER_END}", detail={"first_index": first_index})
             if mark is not None and first_index == mark.segment_first:
                 previous, end, size = _read_open(disk, path, mark, report)
             else:
@@ -190,7 +200,7 @@ def _verify_log(disk: Disk, paths: Paths, mark: SyncMark | None, report: Report)
                 previous, end, size = summary.header.previous, summary.end, summary.bytes
                 if mark is not None and not summary.sealed:
                     raise Corrupt(
-                        f"{path}: it ends at entry {end.index} without its seal",
+                        f"{path}: ends at entry {end.index} without a seal",
                         detail={"offset": size, "first_index": end.index + 1},
                     )
             report.scopes["log"].add(size, end.index - first_index + 1)
@@ -202,7 +212,7 @@ def _verify_log(disk: Disk, paths: Paths, mark: SyncMark | None, report: Report)
                     detail={"first_index": before.index + 1},
                 )
     if mark is not None and max((end.index for end in ends.values()), default=0) < mark.index:
-        what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark says was durable"
+        what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
         report.damage.append(Damage(paths.wal, what, _REMEDY_MEMBER, None, mark.index))
 
 
@@ -218,43 +228,45 @@ def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[L
             detail={"offset": found.segment.end_bytes, "first_index": first},
         )
     end = found.segment.point(len(found.headers))
-    place: dict[str, object] = {"offset": mark.offset, "first_index": mark.index + 1}
+    detail: dict[str, object] = {"offset": mark.offset, "first_index": mark.index + 1}
     if end != LogPoint(mark.index, mark.term, mark.chain):
-        raise Corrupt(f"{path}: has another frame than the sync mark names, entry {mark.index}", detail=place)
-    behind = used_bytes(data) - mark.offset
-    if behind > 0 and mark.clean:
-        raise Corrupt(f"{path}, offset {mark.offset}: something lies {_BEHIND}", detail=place)
-    if behind > 0:
-        what = f"{behind} bytes behind entry {mark.index}, which the sync mark names"
+        raise Corrupt(f"{path}: entry {mark.index} does not match the sync mark", detail=detail)
+    unsynced = used_bytes(data) - mark.offset
+    if unsynced > 0 and mark.clean:
+        raise Corrupt(f"{path}, offset {mark.offset}: {_AFTER_END}", detail=detail)
+    if unsynced > 0:
+        what = f"{unsynced} bytes after the last synced entry, {mark.index}"
         report.not_read.append(f"{path}: {what}")
     return header.previous, end, mark.offset
 
 
-def _verify_store(disk: Disk, paths: Paths, report: Report) -> None:
+def _verify_store(run: _Pass) -> None:
+    disk, paths, report = run.disk, run.paths, run.report
     for name in disk.list(paths.store):
         path = f"{paths.store}/{name}"
-        with report.checking(path, _REMEDY_MEMBER):
+        with run.checking(path, _REMEDY_MEMBER):
             if names.parse_table(name):
                 _verify_table(disk, path, report)
             elif names.parse_manifest(name):
                 data = read_file(disk, path)
                 for ref in manifest_format.decode(data, path).tables:
                     if not disk.exists(f"{paths.store}/{names.table_name(ref.digest)}") and disk.exists(path):
-                        raise Corrupt(f"{path}: its table {ref.name} is missing")
+                        raise Corrupt(f"{path}: its table file {ref.name} is missing")
                 report.scopes["manifests"].add(len(data))
 
 
 def _verify_table(disk: Disk, path: str, report: Report) -> None:
-    """Every byte of a table, and that its name has its digest."""
+    """Check every byte of a table file, and that its name matches its digest."""
     table = Table(disk, path, None)
     table.verify()
     if names.table_name(table.ref.digest) != posixpath.basename(path):
-        raise Corrupt(f"{path}: holds another table, {table.ref.name}")
+        raise Corrupt(f"{path}: contains a different table file, {table.ref.name}")
     report.scopes["tables"].add(table.file_bytes, table.ref.rows)
 
 
-def _verify_published(disk: Disk, paths: Paths, report: Report) -> None:
+def _verify_published(run: _Pass) -> None:
     """The published snapshots. Their tables are mostly links to those in store/, which were read there."""
+    disk, paths, report = run.disk, run.paths, run.report
     read = {_stat(disk, f"{paths.store}/{name}")[1] for name in disk.list(paths.store)}
     for published in list_published(disk, paths.snapshots):
         if not published.complete and disk.exists(published.path):
@@ -268,12 +280,12 @@ def _verify_published(disk: Disk, paths: Paths, report: Report) -> None:
             path = f"{published.path}/{name}"
             if names.parse_table(name) and (inode := _stat(disk, path)[1]) not in read:
                 read.add(inode)
-                with report.checking(path, _REMEDY_PUBLISHED):
+                with run.checking(path, _REMEDY_PUBLISHED):
                     _verify_table(disk, path, report)
 
 
 def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
-    """What a restore or a person set aside, and files of an unknown kind."""
+    """List old states in aside/ and unknown files as skipped."""
     if set_aside := disk.list(paths.aside):
         report.not_read.append(f"{paths.aside}: {len(set_aside)} states that were set aside")
     for directory in (paths.wal, paths.store):
@@ -284,11 +296,11 @@ def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
                 else names.parse_manifest(name) or names.parse_table(name)
             )
             if not is_known and name != "pair":  # store/pair.py
-                report.not_read.append(f"{directory}/{name}: no file of that directory")
+                report.not_read.append(f"{directory}/{name}: unknown file")
 
 
 def _stat(disk: Disk, path: str) -> tuple[int, int]:
-    """(bytes, inode); zeros for a file that has gone away."""
+    """(bytes, inode); zeros for a file that was deleted."""
     try:
         found = disk.stat(path)
     except FileNotFoundError:

@@ -1,5 +1,4 @@
-"""Reads one file of neumann for a person. Its first bytes say what it is; if they are damaged, its name
-does."""
+"""Decodes one neumann file for display. Its magic bytes give its kind; if they are corrupt, its name does."""
 
 from __future__ import annotations
 
@@ -32,13 +31,17 @@ _OPS = {
 }
 
 
+Fields = dict[str, object]
+"""Named values to display, as JSON can hold them. The names depend on the kind of file."""
+
+
 class Inspection(NamedTuple):
-    """`fields` describe the whole file. `items` are its frames, entries or rows; damage ends them, as an item
-    with the key `damage`."""
+    """`fields` describe the whole file. `items` are its frames, entries or rows. Corruption is reported as an
+    item with the key `damage`."""
 
     kind: str
-    fields: dict[str, Any]
-    items: Iterator[dict[str, Any]]
+    fields: Fields
+    items: Iterator[Fields]
 
 
 Reader = Callable[[Disk, str, bool], Inspection]
@@ -46,7 +49,7 @@ Reader = Callable[[Disk, str, bool], Inspection]
 
 
 def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
-    """The content of a file. BadInput if it is no file of neumann, Corrupt if its header is damaged."""
+    """The content of a file. BadInput if it is not a neumann file, Corrupt if its header is corrupt."""
     file = disk.open(path)
     try:
         magic = file.pread(8, 0)
@@ -56,15 +59,15 @@ def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
     reader = reader or _by_name(posixpath.basename(path))
     if reader is None:
         raise BadInput(
-            f"{path} is no file of neumann: it starts with {magic!r}",
-            remedy="what can be read: segments, tables, manifests, histories, votes, sync marks, identities, "
-            "restored, diverged and restore.journal",
+            f"{path} is not a neumann file: it starts with {magic!r}",
+            remedy="inspect reads segments, table files, manifests, histories, votes, sync marks, "
+            "identities, restored, diverged and restore.journal",
         )
     return reader(disk, path, entries)
 
 
 def _by_name(name: str) -> Reader | None:
-    """The reader for a file whose first bytes are damaged."""
+    """The reader for a file whose magic bytes are corrupt."""
     parsers: tuple[tuple[Callable[[str], object], bytes], ...] = (
         (names.parse_segment, b"NEUWAL"),
         (names.parse_table, b"NEUTAB"),
@@ -89,7 +92,7 @@ def _segment(disk: Disk, path: str, entries: bool) -> Inspection:
     return Inspection("segment", fields, _frames(data, header, entries))
 
 
-def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[dict[str, Any]]:
+def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
     offset, before = SEGMENT_HEADER_BYTES, None
     while offset < len(data):
         try:
@@ -112,7 +115,7 @@ def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[dict
         offset += len(frame.data)
 
 
-def _frame_line(frame: Frame, offset: int) -> dict[str, Any]:
+def _frame_line(frame: Frame, offset: int) -> Fields:
     header = frame.header
     return {
         "offset": offset,
@@ -126,7 +129,7 @@ def _frame_line(frame: Frame, offset: int) -> dict[str, Any]:
     }
 
 
-def _entries(frame: Frame) -> Iterator[dict[str, Any]]:
+def _entries(frame: Frame) -> Iterator[Fields]:
     header = frame.header
     common = {"term": header.term, "time": time_text(header.time_ns)}
     if header.kind is not Kind.DATA:
@@ -141,7 +144,7 @@ def _entries(frame: Frame) -> Iterator[dict[str, Any]]:
         yield {"index": index, **common, **_command_line(one)}
 
 
-def _command_line(one: Any) -> dict[str, Any]:
+def _command_line(one: Any) -> Fields:
     try:
         op, table_name, key, condition, session, serial, value = one
         inside = {"session": session, "serial": serial} if session else {}
@@ -165,13 +168,13 @@ def _table(disk: Disk, path: str, entries: bool) -> Inspection:
     return Inspection("table", fields | {"bytes": found.file_bytes}, lines)
 
 
-def _table_blocks(found: Table) -> Iterator[dict[str, Any]]:
+def _table_blocks(found: Table) -> Iterator[Fields]:
     for number, columns in enumerate(found.chunks()):
         table_name, key = command.split_row_key(columns.keys[0])
         yield {"block": number, "rows": len(columns.keys), "table": table_name, "first_key": key}
 
 
-def _rows(found: Table) -> Iterator[dict[str, Any]]:
+def _rows(found: Table) -> Iterator[Fields]:
     for columns in found.chunks():
         for position, address in enumerate(columns.keys):
             value, revision, time_ns = columns.version(position)
@@ -227,7 +230,7 @@ class _Record(NamedTuple):
             return Inspection(self.kind, _fields(found), iter(()))
         return Inspection(self.kind, _fields(found[1]), self._slots(data, path))
 
-    def _slots(self, data: bytes, path: str) -> Iterator[dict[str, Any]]:
+    def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
         assert self.decode_slot is not None
         for slot in range(SLOT_COUNT):
             try:
@@ -236,7 +239,7 @@ class _Record(NamedTuple):
                 yield {"slot": slot, "offset": slot * SLOT_BYTES, "damage": error.message}
 
 
-def _fields(found: Any) -> dict[str, Any]:
+def _fields(found: Any) -> Fields:
     """The fields of a NamedTuple, as JSON shows them."""
     return {name: _shown(value) for name, value in found._asdict().items()}
 

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from neumann.env.doors import Disk
+from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file
 from neumann.errors import (
     BadInput,
@@ -24,18 +24,19 @@ from neumann.format import restored as restored_format
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.recovery.replay import ContentSummary, read_content
-from neumann.snapshot.publish import list_published
+from neumann.snapshot.publish import list_published, open_published
+from neumann.snapshot.verify import Summary, verify_snapshot
 from neumann.store.manifests import kept_manifests, load_newest
 
 _TRIES = 10
 _STATE_KEYS = ("content", "restored", "snapshot")
-"""Keys of JSON answers that may contain the description of a state."""
+"""Keys of JSON output that may contain the description of a state."""
 _REMEDY = "the --format json of stats, verify-checksums --content, wal-replay, snapshot or cluster-info"
 
 
 class Reference(NamedTuple):
-    """What a kept file says. `layout` is the digest of snapshot `id`; `rows` and `content` describe the state
-    at `index`. A fact that the file lacks is empty or None."""
+    """The content of a reference file. `layout` is the digest of snapshot `id`; `rows` and `content`
+    describe the state at `index`. A field that the file lacks is empty or None."""
 
     where: str
     index: int | None  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
@@ -56,7 +57,7 @@ class State(NamedTuple):
 
 
 def read_reference(disk: Disk, path: str) -> Reference:
-    """What the file says. NotFound; BadInput if it describes no state; Corrupt for a damaged manifest."""
+    """NotFound if the file is missing, BadInput if it describes no state, Corrupt for a corrupt manifest."""
     try:
         data = read_file(disk, path)
     except FileNotFoundError:
@@ -69,19 +70,21 @@ def read_reference(disk: Disk, path: str) -> Reference:
     except ValueError:
         body = None
     if isinstance(body, Mapping):
-        for facts in (body, *(body[key] for key in _STATE_KEYS if isinstance(body.get(key), Mapping))):
-            reference = _reference_in(path, facts)
+        for fields in (body, *(body[key] for key in _STATE_KEYS if isinstance(body.get(key), Mapping))):
+            reference = _reference_in(path, fields)
             if reference is not None:
                 return reference
-    raise BadInput(f"--against {path} names no state", remedy=f"a snapshot's manifest, or {_REMEDY}")
+    raise BadInput(
+        f"--against {path} does not describe a state", remedy=f"pass a snapshot's manifest, or {_REMEDY}"
+    )
 
 
-def _reference_in(path: str, facts: Mapping[str, Any]) -> Reference | None:
-    index, name = facts.get("index"), facts.get("id", "")
-    rows = facts.get("rows", facts.get("total_entries"))
+def _reference_in(path: str, fields: Mapping[str, Any]) -> Reference | None:
+    index, name = fields.get("index"), fields.get("id", "")
+    rows = fields.get("rows", fields.get("total_entries"))
     try:
-        content = bytes.fromhex(facts.get("content_digest") or "")
-        layout = bytes.fromhex(facts.get("digest") or "") if name else b""
+        content = bytes.fromhex(fields.get("content_digest") or "")
+        layout = bytes.fromhex(fields.get("digest") or "") if name else b""
     except (ValueError, TypeError):
         return None
     is_complete = isinstance(index, int) and isinstance(name, str) and isinstance(rows, int | None)
@@ -90,11 +93,11 @@ def _reference_in(path: str, facts: Mapping[str, Any]) -> Reference | None:
     )
 
 
-def state_in(disk: Disk, paths: Paths) -> tuple[Manifest, State]:
+def state_in(disk: Disk, paths: Paths) -> State:
     """Read all rows of a data directory as of its newest snapshot; NotFound if there is none.
 
-    It works beside a running server, which may drop a table meanwhile. Corrupt if the rows differ from those
-    that the restore of this state has noted.
+    It works beside a running server, which may delete a table file concurrently. Corrupt if the rows
+    differ from those that the restore of this state recorded.
     """
     for _ in range(_TRIES):
         manifest = load_newest(disk, paths.store)
@@ -104,7 +107,7 @@ def state_in(disk: Disk, paths: Paths) -> tuple[Manifest, State]:
             content = read_content(disk, paths.store, manifest)
         except FileNotFoundError:
             continue
-        return manifest, _check_restored(disk, paths, manifest, content)
+        return _check_restored(disk, paths, manifest, content)
     raise RefusedByState(f"{paths.store} changes faster than it can be read", remedy="try again")
 
 
@@ -113,16 +116,51 @@ def _check_restored(disk: Disk, paths: Paths, manifest: Manifest, content: Conte
     try:
         noted = restored_format.decode(read_file(disk, paths.restored), paths.restored)
     except (FileNotFoundError, Corrupt):
-        return state  # the check of all files reports damage of this one
+        return state  # the check of all files reports corruption of this one
     if (noted.timeline, noted.base_index) != (manifest.history.timeline, manifest.point.index):
         return state
     if (noted.rows, noted.digest) != content:
         raise Corrupt(
             f"{paths.store}: holds {content.rows} rows with content digest {content.digest.hex()}, and "
-            f"{paths.restored} says {noted.rows} and {noted.digest.hex()}",
+            f"{paths.restored} records {noted.rows} and {noted.digest.hex()}",
             remedy="restore again: wal-replay --again",
         )
     return state._replace(indexes=state.indexes | {noted.reached_index})
+
+
+class SnapshotReport(NamedTuple):
+    """An intact snapshot. `state` describes its rows, if they were read."""
+
+    summary: Summary
+    state: State | None
+
+
+def check_snapshot(
+    files: Files, path: str, content: bool = False, reference: Reference | None = None
+) -> SnapshotReport:
+    """Read every byte of a published snapshot, and with `content` all rows. Corrupt if it is not intact;
+    with a reference, also the errors of check_content and check_layout."""
+    summary, state = verify_snapshot(files, path), None
+    if content or (reference is not None and reference.content):
+        rows = read_content(files, path, open_published(files, path))
+        state = State(summary.id, summary.index, rows, frozenset({summary.index}))
+    if reference is not None and state is not None and reference.content:
+        check_content(reference, state, path)
+    elif reference is not None:
+        check_layout(reference, {summary.id: summary.layout_digest}, path)
+    return SnapshotReport(summary, state)
+
+
+def check_directory(disk: Disk, root: str, state: State | None, reference: Reference) -> None:
+    """Compare a data directory with a reference. `state` is needed if the reference has a content digest."""
+    if reference.content:
+        assert state is not None
+        check_content(reference, state, root)
+        return
+    paths = Paths(root)
+    published = [found.manifest for found in list_published(disk, paths.snapshots) if found.manifest]
+    manifests = [*published, *kept_manifests(disk, paths.store)]
+    check_layout(reference, {manifest.snapshot_id: layout_digest(manifest) for manifest in manifests}, root)
 
 
 def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str) -> None:
@@ -138,35 +176,24 @@ def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str)
     found = layouts[reference.id]
     if found != reference.layout:
         raise Corrupt(
-            f"{where}: snapshot {reference.id} has layout digest {found.hex()}, and {reference.where} says "
-            f"{reference.layout.hex()}",
-            remedy="one of the two is of another cluster or was changed: neumann-admin inspect both",
+            f"{where}: snapshot {reference.id} has layout digest {found.hex()}, and {reference.where} "
+            f"records {reference.layout.hex()}",
+            remedy="one of them was modified or is from another cluster: run neumann-admin inspect on both",
         )
-
-
-def layouts_of(*manifests: Manifest) -> dict[str, bytes]:
-    """The layout digests of these snapshots, by id."""
-    return {manifest.snapshot_id: layout_digest(manifest) for manifest in manifests}
-
-
-def layouts_in(disk: Disk, paths: Paths) -> dict[str, bytes]:
-    """The same for all snapshots of a data directory: those in store/ and the published ones."""
-    published = [found.manifest for found in list_published(disk, paths.snapshots) if found.manifest]
-    return layouts_of(*published, *kept_manifests(disk, paths.store))
 
 
 def check_content(reference: Reference, state: State, where: str) -> None:
     """Corrupt if the rows differ at the same index. RefusedByState if both the rows and the indexes differ:
-    that proves nothing."""
+    the comparison is meaningless."""
     if state.content.digest == reference.content:
         return
     here = f"{state.content.rows} rows with content digest {state.content.digest.hex()}"
     rows = "rows" if reference.rows is None else f"{reference.rows} rows"
-    there = f"{reference.where} says {rows} with {reference.content.hex()}"
+    there = f"{reference.where} records {rows} with {reference.content.hex()}"
     if reference.index not in state.indexes:
         raise RefusedByState(
             f"{where}: holds {here} as of index {state.index}, and {there} as of {reference.index}: "
-            "two moments",
+            "these are different points in time",
             remedy=f"compare at one index, such as a restore --until-index {reference.index}",
         )
     raise Corrupt(

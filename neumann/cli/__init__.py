@@ -9,7 +9,7 @@ or recovery.py. Some verbs have a file of their own, because they are large or m
 query.py             query                       replay.py     wal-replay, backup-restore
 push.py              wal-push                    aside.py      aside-list, aside-return, aside-delete
 receive.py           wal-receive                 inspect.py    inspect
-verify_checksums.py  verify-checksums; fsck.py reads the data directory for it
+verify_checksums.py  verify-checksums
 
 call.py              the options of every verb   output.py     tables, numbers and progress bars for people
 directories.py       --repo, --data-dir, ...     settings.py   the configuration file

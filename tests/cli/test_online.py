@@ -210,7 +210,7 @@ def test_verify_checksums_beside_the_server(ask: Admin, server: Server) -> None:
         ask("put", "t", f"v{number}", "1")
     report = ask("verify-checksums", "--data-dir", server.data_dir)
     assert report.code == 0, report.out
-    assert report.out.splitlines()[-1] == "no damage"
+    assert report.out.splitlines()[-1] == "no corruption found"
 
 
 def test_a_restore_over_a_running_server_is_refused(ask: Admin, server: Server) -> None:

@@ -55,7 +55,7 @@ def test_one_flipped_bit_is_found(admin: Admin, data: Path, pattern: str, offset
     named = {damage["path"] for damage in ended.json["damage"]}
     assert named & {str(path), str(path.parent)}
     assert all(damage["remedy"] for damage in ended.json["damage"])
-    assert "DAMAGE" in admin("verify-checksums", "--data-dir", data).out
+    assert "CORRUPT" in admin("verify-checksums", "--data-dir", data).out
     assert files(data) == before
 
 
@@ -105,7 +105,7 @@ def test_a_log_that_ends_below_the_sync_mark_is_damage(admin: Admin, data: Path)
     sorted((data / "raft/wal").glob("*.wal"))[-1].unlink()
     ended = admin("verify-checksums", "--data-dir", data)
     assert ended.code == 5
-    assert "the sync mark says" in ended.out
+    assert "sync mark" in ended.out
 
 
 def test_a_table_that_is_missing(admin: Admin, data: Path) -> None:
@@ -203,7 +203,7 @@ def test_other_rows_of_the_same_moment_are_damage_that_no_checksum_tells(
 def test_another_moment_proves_nothing(admin: Admin, data: Path, kept: Callable[..., Path]) -> None:
     other = admin("verify-checksums", "--data-dir", data, "--against", kept(older(data)))
     assert other.code == 9
-    assert "two moments" in other.err
+    assert "different points in time" in other.err
     latest = data / "raft/snapshots/latest"
     manifest = data / "raft/snapshots" / older(data) / "manifest"
     missing = admin("verify-checksums", "--snapshot", latest, "--against", manifest)
@@ -250,7 +250,7 @@ def test_a_restore_is_compared_with_its_report_and_its_source(
     assert admin("verify-checksums", "--data-dir", target).code == 0
     noted = admin("verify-checksums", "--data-dir", target, "--content")
     assert noted.code == 5
-    assert "raft/restored says 7" in noted.out and "wal-replay --again" in noted.out
+    assert "raft/restored" in noted.out and "wal-replay --again" in noted.out
 
 
 # --- a repository -------------------------------------------------------------------------------------
@@ -409,7 +409,7 @@ def test_damage_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
         assert (found["outcome"], found["offset"]) == ("unrepaired", 8)
         assert found["remedy"]
         told = asked(admin, server).out
-        assert "DAMAGE" in told
+        assert "CORRUPT" in told
         assert re.search(r"^since     20\d\d-\S+Z$", told, re.MULTILINE)
     finally:
         server.stop()
@@ -428,7 +428,7 @@ def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> N
         table.symlink_to("/proc/self/mem")  # reading it gives EIO: the test needs no broken disk
         ended = asked(admin, server)
         assert ended.code == 5
-        assert f"{table}: can't be read" in ended.out and "no damage" not in ended.out
+        assert f"{table}: can't be read" in ended.out and "no corruption" not in ended.out
         table.unlink()
         (tmp_path / "kept").rename(table)
         assert asked(admin, server).code == 0

@@ -1,1 +1,1 @@
-"""Verbs that read files and say what is wrong with them."""
+"""Commands that check files. The checks themselves are in neumann/checks/."""

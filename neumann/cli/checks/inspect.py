@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import os
 from itertools import islice
-from typing import Any
 
 import click
 
-from neumann.checks.inspect import inspect_file
+from neumann.checks.inspect import Fields, inspect_file
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.env.disk import RealDisk
@@ -18,13 +17,13 @@ from neumann.errors import Corrupt, NotFound
 
 @verb("inspect")
 @click.argument("path", metavar="FILE")
-@click.option("--entries", is_flag=True, help="Print each entry of a segment, or each row of a table.")
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="At most so many entries or rows.")
+@click.option("--entries", is_flag=True, help="Print each entry of a segment, or each row of a table file.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Print at most N entries or rows.")
 def inspect(call: Call, path: str, entries: bool, limit: int | None) -> None:
-    """Print what is in a segment, table, manifest, history, vote, sync mark, identity or journal."""
+    """Print the content of a segment, table file, manifest, history, vote, sync mark, identity or journal."""
     path = settings.absolute(path)
     if not os.path.isfile(path):
-        raise NotFound(f"{path} is no file")
+        raise NotFound(f"{path} is not a file")
     found = inspect_file(RealDisk(), path, entries=entries)
     items = list(islice(found.items, limit))
     body = {"kind": found.kind, **found.fields, "items": items}
@@ -34,7 +33,7 @@ def inspect(call: Call, path: str, entries: bool, limit: int | None) -> None:
             raise Corrupt(f"{path}, offset {item['offset']}: {item['damage']}")
 
 
-def _inspection_text(kind: str, fields: dict[str, Any], items: list[dict[str, Any]]) -> str:
+def _inspection_text(kind: str, fields: Fields, items: list[Fields]) -> str:
     width = max(map(len, fields))
     lines = [kind, *(f"  {name:<{width}}  {_value(value)}" for name, value in fields.items())]
     return "\n".join(

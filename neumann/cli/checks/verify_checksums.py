@@ -15,11 +15,10 @@ from neumann.checks.state import (
     Reference,
     State,
     check_content,
+    check_directory,
     check_layout,
-    layouts_in,
-    layouts_of,
+    check_snapshot,
     read_reference,
-    state_in,
 )
 from neumann.cli import output, settings
 from neumann.cli.archive import compare
@@ -34,7 +33,6 @@ from neumann.cli.directories import (
     read_archived,
 )
 from neumann.env.disk import RealDisk, lock_holder
-from neumann.env.doors import Files
 from neumann.errors import (
     BadInput,
     Corrupt,
@@ -47,11 +45,12 @@ from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.recovery.catalog import exit_code_of
 from neumann.recovery.path import survey
-from neumann.recovery.replay import ContentSummary, read_content
-from neumann.snapshot.publish import list_published, open_published
-from neumann.snapshot.verify import Summary, verify_snapshot
+from neumann.recovery.replay import ContentSummary
+from neumann.snapshot.publish import list_published
+from neumann.snapshot.verify import Summary
 
 _POLL_S = 0.2
+_INTACT = "no corruption found"
 _SNAPSHOT_REMEDY = "copy that snapshot again, or restore from another one"
 
 
@@ -83,12 +82,14 @@ def verify_checksums(
     For a repository it also exits as a restore to its end would: 4 for a gap, 10 if it is empty or lacks the
     log that was archived. If the configured node answers, it compares as wal-verify does.
 
-    With --against it exits 5 if the same moment has other rows, 9 if the file is of another moment, and 10
-    if the snapshot is not there.
+    With --against it exits 5 if the rows differ at the same index, 9 if the file describes another index, and
+    10 if the snapshot is missing.
     """
     named = [place for place in (data_dir, snapshot_dir, repo) if place is not None]
     if len(named) > 1:
-        raise BadInput("--data-dir, --snapshot and --repo exclude each other", remedy="verify one at a time")
+        raise BadInput(
+            "--data-dir, --snapshot and --repo are mutually exclusive", remedy="verify one at a time"
+        )
     reference = read_reference(RealDisk(), settings.absolute(against)) if against is not None else None
     content = content or (reference is not None and bool(reference.content))
     if snapshot_dir is not None:
@@ -104,7 +105,7 @@ def verify_checksums(
 
 
 def _asks_a_node(call: Call) -> bool:
-    """Whether --admin was typed, or is in the environment of a machine without a node of its own."""
+    """Whether --admin was given, or is in the environment of a machine without a node of its own."""
     is_typed = click.get_current_context().get_parameter_source("admin") is ParameterSource.COMMANDLINE
     return is_typed or (call.admin is not None and call.config is None)
 
@@ -113,44 +114,33 @@ def _asks_a_node(call: Call) -> bool:
 
 
 def _verify_directory(call: Call, root: str, content: bool, reference: Reference | None) -> None:
-    disk, paths = RealDisk(), Paths(root)
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
-        report = verify_directory(disk, root, advance)
-    state: State | None = None
-    if not report.damage and content:
-        try:
-            _, state = state_in(disk, paths)
-        except Corrupt as error:
-            report.damage.append(Damage(paths.store, error.message, error.remedy))
-    holder = lock_holder(paths.lock)
+        report = verify_directory(RealDisk(), root, advance, content)
+    holder = lock_holder(Paths(root).lock)
     body = {
         "data_dir": report.data_dir,
         "in_use_by": holder or None,
         "scope": {kind: asdict(scope) for kind, scope in report.scopes.items()},
         "not_read": report.not_read,
-        "content": _state_facts(state),
+        "content": _state_facts(report.state),
         "damage": [damage._asdict() for damage in report.damage],
     }
-    _finish(call, body, _directory_text(report, state, holder), bool(report.damage))
+    _finish(call, body, _directory_text(report, holder), bool(report.damage))
     if reference is not None:
-        if reference.content:
-            assert state is not None
-            check_content(reference, state, root)
-        else:
-            check_layout(reference, layouts_in(disk, paths), root)
-        call.note(f"it is what {reference.where} says")
+        check_directory(RealDisk(), root, report.state, reference)
+        call.note(f"matches {reference.where}")
 
 
-def _directory_text(report: Report, state: State | None, holder: int) -> str:
+def _directory_text(report: Report, holder: int) -> str:
     kinds = [[kind, s.files, s.entries, output.size(s.bytes)] for kind, s in report.scopes.items()]
     lines = [report.data_dir, output.table(("read", "files", "entries", "bytes"), kinds)]
     if holder:
-        lines.append(f"in use by process {holder}: read as far as it was durable")
+        lines.append(f"in use by process {holder}: read up to the last synced entry")
     lines += [f"not read  {what}" for what in report.not_read]
-    lines += _state_lines(state)
+    lines += _state_lines(report.state)
     for damage in report.damage:
-        lines += [f"DAMAGE {damage.message}", f"       remedy: {damage.remedy}"]
-    lines.append(f"{len(report.damage)} damaged" if report.damage else "no damage")
+        lines += [f"CORRUPT {damage.message}", f"        remedy: {damage.remedy}"]
+    lines.append(f"{len(report.damage)} corrupt" if report.damage else _INTACT)
     return "\n".join(lines)
 
 
@@ -159,18 +149,11 @@ def _directory_text(report: Report, state: State | None, holder: int) -> str:
 
 def _verify_snapshot(call: Call, path: str, content: bool, reference: Reference | None) -> None:
     with places() as files:
-        path = directory(files, path, "--snapshot")
-        found = verify_snapshot(files, path)
-        read = _content_in(files, path) if content else None
-        if reference is not None and not reference.content:
-            check_layout(reference, layouts_of(open_published(files, path)), path)
-    state = State(found.id, found.index, read, frozenset({found.index})) if read is not None else None
-    if reference is not None and state is not None and reference.content:
-        check_content(reference, state, path)
+        found, state = check_snapshot(files, directory(files, path, "--snapshot"), content, reference)
     body = {**_snapshot_facts(found), "content": _state_facts(state), "damage": []}
     lines = [_snapshot_line(found), *_state_lines(state)]
     if reference is not None:
-        lines.append(f"it is what {reference.where} says")
+        lines.append(f"matches {reference.where}")
     call.show(body, lambda: "\n".join(lines))
 
 
@@ -194,14 +177,12 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
             raise NotFound(f"{source.snapshot_directory} holds no snapshot", remedy="is it mounted?")
         for published in listed:
             try:
-                found = verify_snapshot(files, published.path)
-                read = _content_in(files, published.path) if content else None
+                found, state = check_snapshot(files, published.path, content)
             except (Corrupt, FormatTooNew) as error:
                 lasting: NeumannError = error
             except (NotFound, FileNotFoundError) as error:
                 lasting = Corrupt(f"{published.path}: {published.damage or error}")
             else:
-                state = State(found.id, found.index, read, frozenset()) if read is not None else None
                 snapshots.append({**_snapshot_facts(found), "content": _state_facts(state)})
                 lines += [_snapshot_line(found), *_state_lines(state)]
                 continue
@@ -235,10 +216,6 @@ def _log_remedy(error: NeumannError) -> str:
     return "copy what is missing again; neumann-admin wal-list says what can be restored all the same"
 
 
-def _content_in(files: Files, path: str) -> ContentSummary:
-    return read_content(files, path, open_published(files, path))
-
-
 def _snapshot_facts(found: Summary) -> dict[str, Any]:
     return {
         "id": found.id,
@@ -250,7 +227,7 @@ def _snapshot_facts(found: Summary) -> dict[str, Any]:
 
 
 def _snapshot_line(found: Summary) -> str:
-    return f"snapshot {found.id}: {found.tables} tables, {output.size(found.bytes)}, no damage"
+    return f"snapshot {found.id}: {found.tables} tables, {output.size(found.bytes)}, {_INTACT}"
 
 
 # --- a running node -------------------------------------------------------------------------------
@@ -266,7 +243,7 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
             if advance is not None:
                 advance(found["bytes"], found["expected_bytes"])
     if found["begun"] != begun["begun"]:
-        raise Unavailable("the node began anew before it had read everything", remedy="ask it again")
+        raise Unavailable("the node restarted the check before it finished", remedy="run it again")
     state = None
     if content:
         stats = call.node.get("/admin/stats").body
@@ -280,7 +257,7 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
             check_content(reference, state, call.node.url)
         else:
             check_layout(reference, _layouts_at(call, reference.id), call.node.url)
-        call.note(f"it is what {reference.where} says")
+        call.note(f"matches {reference.where}")
 
 
 def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
@@ -298,11 +275,11 @@ def _node_text(url: str, found: dict[str, Any], state: State | None) -> str:
     lines += [f"not read  {what}" for what in found["not_read"]]
     lines += _state_lines(state)
     for one in found["damage"]:
-        lines += [f"DAMAGE {one['error']}", f"       {one['outcome']}; {one['remedy']}"]
+        lines += [f"CORRUPT {one['error']}", f"        {one['outcome']}; {one['remedy']}"]
     if found["damaged"] > len(found["damage"]):
         lines.append(f"... and {found['damaged'] - len(found['damage'])} more")
-    of_these = f"{found['damaged']} damaged, {found['unrepaired']} of them still"
-    lines.append(of_these if found["damaged"] else "no damage")
+    summary = f"{found['damaged']} corrupt, {found['unrepaired']} not repaired"
+    lines.append(summary if found["damaged"] else _INTACT)
     return "\n".join(lines)
 
 
