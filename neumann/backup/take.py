@@ -1,0 +1,176 @@
+"""Takes a backup of a running cluster: snapshot, copy, record, and wait for the log archive.
+
+The cluster is reached through `Cluster`, so the same steps serve `backup-create` over HTTP, `db.backup` over
+RPC or in process, and automatic protection. `create.py` does the copy.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import NamedTuple, Protocol
+
+from neumann.backup import create
+from neumann.backup.extent import note_log
+from neumann.backup.known_log import open_log
+from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
+from neumann.config import Config
+from neumann.env.doors import Clock, Openable
+from neumann.env.files import read_file
+from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.format import names
+from neumann.format.manifest import Manifest
+from neumann.format.times import NS_PER_S, time_text
+from neumann.progress import Progress
+
+_SECRET = re.compile(r"(\w*(?:SECRET|PASSWORD|TOKEN|KEY)\w*=)\S+", re.IGNORECASE)
+_NAME_CHARS_MAX = 100
+
+
+class RowCount(NamedTuple):
+    """The rows of a snapshot, as the member `node_id` read them. The digest is in hexadecimal."""
+
+    rows: int
+    content_digest: str
+    node_id: str
+
+
+class Cluster(Protocol):
+    """What a backup needs from a running cluster. Every method blocks."""
+
+    def snapshot(self) -> str:
+        """Take and publish a snapshot, and return its id."""
+
+    def files(self, snapshot_id: str) -> Openable:
+        """The manifest and table files of that snapshot, by file name."""
+
+    def count(self, snapshot_id: str) -> RowCount:
+        """Wait until a member has counted the rows of that snapshot."""
+
+    def info(self) -> Mapping[str, object]:
+        """The response of `GET /admin/cluster`."""
+
+    def flush_archive(self) -> bool:
+        """Wait until the log is archived up to now. False if the cluster does not archive its log."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupResult:
+    """A backup that was just taken. It holds the state at `time_ns`."""
+
+    id: str
+    name: str
+    time_ns: int
+    rows: int
+    content_digest: str
+    counted_by: str
+    """The member that counted the rows. Verification compares the backup with its count."""
+    moved_bytes: int
+    """How many of its `bytes` were copied. The repository already had the others."""
+    bytes: int
+    archived: bool
+    """Whether the cluster has archived its log up to the backup."""
+    has_log: bool
+    """Whether that log is in this repository. Without it, only the backups are recovery targets."""
+    seconds: float
+
+
+def take_backup(
+    repository: RepositoryFiles,
+    cluster: Cluster,
+    clock: Clock,
+    *,
+    name: str = "",
+    config: Config | None = None,
+    progress: Progress | None = None,
+) -> BackupResult:
+    """Back up the cluster's current state while writes continue. `progress` counts bytes.
+
+    Raises WrongHistory if the repository belongs to another cluster, Unavailable without a quorum, and
+    ArchiveGap if the repository has a log that ends before the backup.
+    """
+    started_ns = clock.monotonic_ns()
+    _check_name(repository, name)
+    snapshot_id = _snapshot(repository, cluster)
+    files = cluster.files(snapshot_id)
+    source = create.Source(read_file(files, names.MANIFEST), files)
+    copied = create.create(repository, source, clock.wall_ns(), progress)
+    manifest, count = copied.manifest, cluster.count(snapshot_id)
+    record = {
+        "name": name,
+        "cluster_id": manifest.history.cluster_id.hex(),
+        "rows": count.rows,
+        "content_digest": count.content_digest,
+        "counted_by": count.node_id,
+        "created_ns": clock.wall_ns(),
+    }
+    repository.write_record(BACKUP, snapshot_id, record)
+    _describe_cluster(repository, cluster.info(), config)
+    archived = _flush_archive(cluster, manifest)
+    has_log = archived and _check_log_reaches(repository, manifest)
+    note_log(repository)
+    seconds = round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3)
+    sizes = copied.moved_bytes, copied.bytes
+    return BackupResult(snapshot_id, name, manifest.time_ns, *count, *sizes, archived, has_log, seconds)
+
+
+def _check_name(repository: RepositoryFiles, name: str) -> None:
+    if not name:
+        return
+    if name == "latest" or names.parse_snapshot(name) or len(name) > _NAME_CHARS_MAX:
+        raise BadInput(
+            f"invalid backup name {name!r:.120}",
+            remedy=f"use at most {_NAME_CHARS_MAX} characters, and neither `latest` nor the form of an id",
+        )
+    for backup in repository.backups():
+        if backup.name == name:
+            raise RefusedByState(f"backup {backup.id} is already named {name}", remedy="choose another name")
+
+
+def _snapshot(repository: RepositoryFiles, cluster: Cluster) -> str:
+    """Without a quorum the operator may have to restore, so the error names the newest backup."""
+    try:
+        return cluster.snapshot()
+    except (Unavailable, OutcomeUnknown) as error:
+        newest = next((one for one in repository.backups(with_records=False) if one.is_complete), None)
+        known = "there is no backup yet"
+        if newest is not None:
+            known = f"the newest backup is {newest.id}, of {time_text(newest.published.time_ns)}"
+        raise Unavailable(
+            f"no backup was taken: {error.message}; {known}", remedy=error.remedy or "try again"
+        ) from error
+
+
+def _describe_cluster(repository: RepositoryFiles, info: Mapping[str, object], config: Config | None) -> None:
+    """Store what a replacement cluster needs: the members, and the configuration without secrets."""
+    repository.write_record(CLUSTER, "info", info)
+    if config is not None:
+        sections = {section: keys for section, keys in asdict(config).items() if section != "security"}
+        sections["wal"]["archive_command"] = _SECRET.sub(r"\1...", sections["wal"]["archive_command"])
+        repository.write_record(CLUSTER, "config", {"cluster_id": info["cluster_id"], **sections})
+
+
+def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:
+    try:
+        return cluster.flush_archive()
+    except NeumannError as error:
+        done = f"backup {manifest.snapshot_id} is complete"
+        error.message = f"{done}, but the log is not archived: {error.message}"
+        raise
+
+
+def _check_log_reaches(repository: RepositoryFiles, manifest: Manifest) -> bool:
+    """False if the repository has no log at all. ArchiveGap if its log ends before the backup."""
+    catalog = open_log(repository)
+    if catalog.is_empty:
+        return False
+    own = catalog.segments(manifest.history.timeline)
+    end = catalog.scan(own[-1], bodies=False).last.index if own else 0
+    if end < manifest.point.index:
+        raise ArchiveGap(
+            f"backup {manifest.snapshot_id} is complete, but the log in {catalog.directory} ends at index "
+            f"{end}",
+            remedy="check that archive_command writes there",
+        )
+    return True
