@@ -65,7 +65,7 @@ def test_the_next_backup_moves_only_what_changed(
     drilled = typed("drill", "--repo", place, "--format", "json")
     assert drilled.code == 0 and drilled.json["content_digest"] == second.json["content_digest"], drilled
     again = typed("backup-create", "--repo", place, "--name", "first")
-    assert again.code == 9 and "has the name first" in again.err
+    assert again.code == 9 and len(repository.backups()) == 2
 
 
 def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin, tmp_path: Path) -> None:
