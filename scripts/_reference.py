@@ -21,10 +21,11 @@ from neumann.cli.server import parser
 from neumann.cli.verbs import HEADINGS, group
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
+from neumann.node.inputs import Input
 from neumann.server import kv, members, query
 from neumann.server.admin import HANDLERS
 from neumann.server.metrics import METRICS, PREFIX
-from neumann.server.routes import Input, Route, routes_of
+from neumann.server.routes import Route, routes_of
 
 PAGE = Path(__file__).resolve().parents[1] / "docs/reference.md"
 _COMMON = tuple(field.name for field in fields(Call))

@@ -17,6 +17,7 @@ from neumann.env.listen import Listener
 from neumann.env.programs import Programs
 from neumann.errors import ConfigError, InUse, OutcomeUnknown, Unavailable
 from neumann.format.times import NS_PER_S, time_text
+from neumann.node.inputs import Flag, Inputs, Seconds, Text, timeout
 from neumann.node.node import Node
 from neumann.replica.answers import End, end_all
 from neumann.server import connections, openapi
@@ -33,7 +34,7 @@ from neumann.server.query import QueryRoutes
 from neumann.server.quick import QuickServer
 from neumann.server.reload import Reload
 from neumann.server.request import Request
-from neumann.server.routes import PLAIN, Flag, Inputs, Routes, Seconds, Text, route, routes_of, timeout
+from neumann.server.routes import PLAIN, Routes, route, routes_of
 from neumann.server.snapshots import SnapshotRoutes
 
 _BEGIN_S = 0.05  # long enough to propose a snapshot, which then goes on by itself

@@ -11,10 +11,11 @@ import json
 from typing import Any
 
 from neumann.env.programs import Programs
+from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.server.http import Answer, answer
 from neumann.server.request import Request
-from neumann.server.routes import Inputs, route
+from neumann.server.routes import route
 
 _FRESH_S = 5.0
 NOTHING: dict[str, Any] = {"repo": None, "lines": [], "windows": [], "backups": []}

@@ -27,26 +27,12 @@ from neumann.format import command, values
 from neumann.format.times import time_text
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 from neumann.machine.outcome import index_of
+from neumann.node.inputs import Array, Flag, Input, Inputs, Integer, Schema, Seconds, Text, timeout
 from neumann.node.node import Node
 from neumann.server.events import stream_changes
 from neumann.server.http import Answer, answer
 from neumann.server.request import Request
-from neumann.server.routes import (
-    EVENTS,
-    VALUE,
-    Array,
-    Flag,
-    Header,
-    Input,
-    Inputs,
-    Integer,
-    Reply,
-    Schema,
-    Seconds,
-    Text,
-    route,
-    timeout,
-)
+from neumann.server.routes import EVENTS, VALUE, Header, Reply, route
 
 _TABLE = "/kv/{table:[^/]+}"
 _ROW = _TABLE + r"/{key:[\s\S]+}"  # a key may hold slashes, encoded or not, and line breaks

@@ -6,10 +6,11 @@ membership after it.
 
 from __future__ import annotations
 
+from neumann.node.inputs import Flag, Inputs, Text, timeout
 from neumann.node.node import Node
 from neumann.server.http import Answer, answer, within
 from neumann.server.request import Request
-from neumann.server.routes import Flag, Inputs, Text, route, timeout
+from neumann.server.routes import route
 
 _TIMEOUT = timeout()
 

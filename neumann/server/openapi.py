@@ -13,8 +13,9 @@ from typing import Any
 
 from neumann import __version__
 from neumann.errors import BadInput, Forbidden, NeumannError, TooLarge, Unauthorized, all_error_classes
+from neumann.node.inputs import Input, Schema
 from neumann.server.access import ANYBODY
-from neumann.server.routes import Input, Route, Schema
+from neumann.server.routes import Route
 
 _ABOUT = (
     "Any node takes any request. What answers GET answers HEAD too. A parameter or key that is not named "

@@ -10,9 +10,10 @@ from base64 import b64encode
 from hashlib import sha256
 from importlib.resources import files
 
+from neumann.node.inputs import Inputs
 from neumann.server.http import Answer
 from neumann.server.request import Request
-from neumann.server.routes import HTML, Inputs, route
+from neumann.server.routes import HTML, route
 
 
 class PageRoutes:

@@ -13,11 +13,12 @@ import json
 
 from neumann.errors import BadInput
 from neumann.format import values
+from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
 from neumann.node.node import Node
 from neumann.query.statement import QueryResult
 from neumann.server.http import Answer
 from neumann.server.request import Request, while_connected
-from neumann.server.routes import Flag, Input, Inputs, Integer, Schema, Text, route, timeout
+from neumann.server.routes import route
 
 _TIMEOUT = timeout(None)  # limits.query_timeout_s
 

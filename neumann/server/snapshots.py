@@ -18,10 +18,11 @@ from aiohttp import web
 from neumann.env.doors import Lane, ReadableFile
 from neumann.errors import BadInput, Corrupt, NotFound, StorageFailed
 from neumann.format import names
+from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.server.http import Answer, answer, error_answer
 from neumann.server.request import GeneralRequest, Request
-from neumann.server.routes import BYTES, Header, Inputs, Reply, route
+from neumann.server.routes import BYTES, Header, Reply, route
 from neumann.snapshot import listing
 from neumann.snapshot.publish import Published, list_published, table_path
 

@@ -13,12 +13,13 @@ import aiohttp
 import pytest
 
 from neumann.config import Config, LimitsConfig, NodeConfig, RaftConfig, SecurityConfig
+from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server.http import Answer, answer
 from neumann.server.request import Request
-from neumann.server.routes import Inputs, route
+from neumann.server.routes import route
 
 
 class Reply(NamedTuple):
