@@ -22,7 +22,7 @@ from neumann.cli.verbs import HEADINGS, group
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
 from neumann.node.inputs import Input
-from neumann.server import kv, members, query
+from neumann.server import kv, query
 from neumann.server.admin import HANDLERS
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.routes import Route, routes_of
@@ -164,7 +164,7 @@ def routes() -> Iterator[str]:
     yield "origin asks for is refused. `GET /openapi.json` has the same list for programs, as OpenAPI 3.1."
     yield ""
     yield from table(("route", "meaning", "query parameters", "body"), map(_route, routes_of(*HANDLERS)))
-    for module, title in ((kv, "Rows"), (query, "SQL"), (members, "Members")):
+    for module, title in ((kv, "Rows"), (query, "SQL")):
         yield from ("", f"### {title}", "", "```text", inspect.getdoc(module) or "", "```")
 
 

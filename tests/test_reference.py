@@ -15,6 +15,7 @@ from neumann.cli.server import parser
 from neumann.cli.verbs import group
 from neumann.config import Config
 from neumann.errors import all_error_classes
+from neumann.node.admin import OPERATIONS
 from neumann.server import admin
 from neumann.server.metrics import METRICS
 from neumann.server.routes import routes_of
@@ -32,7 +33,8 @@ def test_it_lists_every_route_that_is_declared() -> None:
     """Found in the sources: a handler class that is not served would be missing on the page."""
     folder = Path(inspect.getfile(admin)).parent
     sources = set(folder.glob("*.py")) - {folder / "routes.py"}  # its docstring has an example
-    assert sum(len(DECLARED.findall(path.read_text())) for path in sources) == len(ROUTES) > 20
+    derived = sum(bool(operation.route) for operation in OPERATIONS.values())
+    assert sum(len(DECLARED.findall(path.read_text())) for path in sources) + derived == len(ROUTES) > 20
     page = _reference.PAGE.read_text()
     assert [route.name for route in ROUTES if f"| `{route.method} {route.plain_path}` |" not in page] == []
 

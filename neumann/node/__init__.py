@@ -6,7 +6,10 @@ startup.py     what a starting node does: one pure table
 formation.py   how a node without a vote becomes a member
 rejoin.py      how a member gives up its state and joins as new
 forwarding.py  calls of the leader
-operations.py  the operators' requests, carried out on the leader
+admin.py       the admin operations, each declared once
+inputs.py      the types of their inputs
+operations.py  what the leader does for them
+published.py   read access to published snapshots
 queries.py     scans, SQL, exact counts
 log_reads.py   the log for wal-receive, and its restore points
 status.py      what a node reports about itself

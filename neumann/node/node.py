@@ -16,13 +16,12 @@ from neumann.errors import (
     BadInput,
     NeumannError,
     NotLeader,
-    OutcomeUnknown,
-    Unavailable,
 )
 from neumann.format import command
 from neumann.node import counting, lines, log_reads, operations, rejoin, status
+from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
-from neumann.node.forwarding import LEADER_WAIT_S, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
+from neumann.node.forwarding import REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
 from neumann.node.host import Host
 from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import LocalReads, Queries, ScanPage, Scans
@@ -33,8 +32,6 @@ from neumann.replica import archiving, reader
 from neumann.replica.answers import FutureSink, Sink, Version, as_version, end_all
 from neumann.replica.replica import Replica
 from neumann.snapshot import transfer
-
-_STATUS_TIMEOUT_S = 3.0
 
 
 class Node:
@@ -55,6 +52,7 @@ class Node:
         self.scans = Scans(host.env.lane("scan"), self._reads)
         self.watching = Watching(self._reads, host.config.limits)
         self._queries = Queries(host.config.limits, host.env.clock, host.env.lane("query"), self._reads)
+        self.admin = Admin(host, self._leader_calls, self.scans, self.counts, self._restore_points)
 
     @classmethod
     async def start(cls, config: Config, env: Env, *, bootstrap: bool = False) -> Node:
@@ -181,9 +179,8 @@ class Node:
                 return await self.restore_point(name)
             case "tables", (bool() as stale,):
                 return await self.tables(stale)
-            case str(), (dict() as asked,) if method.startswith("admin."):
-                replica = self.host.running_replica()
-                return await operations.administer(replica, method.removeprefix("admin."), asked)
+            case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
+                return await self.admin.call(method, given)
         raise BadInput(f"{method!r} with {len(params)} params is no method of this server")
 
     async def _describe_snapshot(self, snapshot_id: str) -> dict[str, Any]:
@@ -285,124 +282,62 @@ class Node:
 
     # --- administration --------------------------------------------------------------------------
 
-    async def snapshot(self, timeout_s: float = 60.0) -> dict[str, Any]:
-        """Make a snapshot, and wait until a majority and this node have published it."""
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
-        made = await self._on_leader("snapshot", timeout_s=timeout_s)
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                while (replica := self.replica) is None or replica.snapshots.newest[0] < made["index"]:
-                    await asyncio.sleep(operations.POLL_S)
-        except TimeoutError:
-            raise OutcomeUnknown(
-                f"snapshot {made['id']} is on {', '.join(made['durable_on'])} and not here after "
-                f"{timeout_s:g} s; it goes on",
-                remedy=f"look for {made['id']} in neumann-admin snapshot-list",
-                detail={"id": made["id"]},
-            ) from None
-        is_here = replica.snapshots.find(made["index"]) is not None
-        if is_here and self.config.node.id not in made["durable_on"]:
-            made["durable_on"] = sorted([*made["durable_on"], self.config.node.id])
-        return made
+    # Shorthands for callers in this process. `admin.run` runs any operation; node/admin.py documents them.
 
-    async def pause_writes(
-        self, max_s: float = 600.0, reason: str = "", timeout_s: float = 30.0
-    ) -> dict[str, Any]:
-        """Pause client writes on the whole cluster."""
-        owner = self.config.node.id
-        return await self._on_leader("pause", owner=owner, max_s=max_s, reason=reason, timeout_s=timeout_s)
+    async def snapshot(self, timeout_s: float = 60.0) -> Result:
+        return await self.admin.run("snapshot", timeout_s=timeout_s)
 
-    async def resume_writes(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """End the pause; RefusedByState if it had ended before."""
-        return await self._on_leader("resume", timeout_s=timeout_s)
+    async def pause_writes(self, max_s: float = 600.0, reason: str = "", timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("pause", max_s=max_s, reason=reason, timeout_s=timeout_s)
 
-    async def restore_point(
-        self, name: str, timeout_s: float = 30.0, *, wait: bool = False
-    ) -> dict[str, Any]:
-        """Name this moment in the log. With `wait`, wait for the archive; `archived` says whether it has
-        it."""
-        return await self._on_leader("restore_point", name=name, timeout_s=timeout_s, wait=wait)
+    async def resume_writes(self, timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("resume", timeout_s=timeout_s)
 
-    async def restore_points(self) -> dict[str, Any]:
-        """The restore points that are still in this node's log, oldest first, and the index at which the log
-        begins."""
-        return await self._restore_points.find(self.host.running_replica())
+    async def restore_point(self, name: str, timeout_s: float = 30.0, *, wait: bool = False) -> Result:
+        return await self.admin.run("restore_point", name=name, timeout_s=timeout_s, wait=wait)
 
-    async def archive_flush(self, timeout_s: float = 60.0) -> dict[str, Any]:
-        """Seal the open segment, and wait until everything written so far is archived."""
-        return await self._on_leader("archive_flush", timeout_s=timeout_s)
+    async def restore_points(self) -> Result:
+        return await self.admin.run("restore_points")
 
-    async def archive_check(self, timeout_s: float = 60.0, *, begin: bool = False) -> dict[str, Any]:
-        """Create a restore point and wait until it is archived. `begin` first lets a restored cluster
-        archive."""
-        return await self._on_leader("archive_check", timeout_s=timeout_s, begin=begin)
+    async def archive_flush(self, timeout_s: float = 60.0) -> Result:
+        return await self.admin.run("archive_flush", timeout_s=timeout_s)
 
-    async def archive_stop(self, reason: str, timeout_s: float = 30.0) -> dict[str, Any]:
-        """End archiving; the log records a break with the reason."""
-        return await self._on_leader("archive_stop", reason=reason, timeout_s=timeout_s)
+    async def archive_check(self, timeout_s: float = 60.0, *, begin: bool = False) -> Result:
+        return await self.admin.run("archive_check", timeout_s=timeout_s, begin=begin)
 
-    async def members(self) -> dict[str, Any]:
-        """The members as the leader knows them."""
-        return await self._on_leader("members")
+    async def archive_stop(self, reason: str, timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("archive_stop", reason=reason, timeout_s=timeout_s)
+
+    async def members(self) -> Result:
+        return await self.admin.run("members")
 
     async def member_add(
         self, node_id: str, address: str, *, learner: bool = False, timeout_s: float = 30.0
-    ) -> dict[str, Any]:
-        """Let a node join. With `learner` it stays a learner until somebody promotes it."""
-        return await self._on_leader(
+    ) -> Result:
+        return await self.admin.run(
             "member_add", id=node_id, address=address, learner=learner, timeout_s=timeout_s
         )
 
-    async def member_promote(self, node_id: str, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Make a learner a voter."""
-        return await self._on_leader("member_promote", id=node_id, timeout_s=timeout_s)
+    async def member_promote(self, node_id: str, timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("member_promote", id=node_id, timeout_s=timeout_s)
 
-    async def member_remove(self, node_id: str, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Remove a member. It can come back only through `member_add`."""
-        return await self._on_leader("member_remove", id=node_id, timeout_s=timeout_s)
+    async def member_remove(self, node_id: str, timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("member_remove", id=node_id, timeout_s=timeout_s)
 
-    async def leader_transfer(self, to: str, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Make the voter `to` the leader."""
-        return await self._on_leader("leader_transfer", to=to, timeout_s=timeout_s)
+    async def leader_transfer(self, to: str, timeout_s: float = 30.0) -> Result:
+        return await self.admin.run("leader_transfer", to=to, timeout_s=timeout_s)
 
-    async def rejoin(self, data_dir: str = "") -> dict[str, Any]:
-        """Set this node's state aside and join as new. `data_dir`, if given, has to be this node's directory:
-        it guards against the wrong node."""
-        own = self.paths.root
-        if data_dir and data_dir != own:
-            raise BadInput(
-                f"the data directory of this node is {own}, and not {data_dir}", remedy="--admin URL"
-            )
-        aside_id = await self.host.rejoin()
-        return {"aside": aside_id, "path": f"{self.paths.aside}/{aside_id}"}
+    async def rejoin(self, data_dir: str = "") -> Result:
+        return await self.admin.run("rejoin", data_dir=data_dir, timeout_s=None)
 
-    async def status(self) -> dict[str, Any]:
-        """The answer of cluster-status, from the leader if there is one."""
-        try:
-            return await self._on_leader("status", leader_wait_s=0.5)
-        except (Unavailable, OutcomeUnknown):
-            if self.replica is None:
-                return {
-                    "verdict": "DOWN",
-                    "reason": self.host.decision.reason,
-                    "remedy": self.host.decision.remedy,
-                }
-            _, reason, remedy = self.serving()
-            return status.cluster_status(self.replica) | {
-                "verdict": "DOWN",
-                "reason": reason,
-                "remedy": remedy,
-            }
+    async def status(self) -> Result:
+        return await self.admin.run("status")
 
-    async def cluster_info(self) -> dict[str, Any]:
-        """The answer of cluster-info for this node. It counts the rows."""
-        replica = self.host.running_replica()
-        rows, _ = await self.scans.count()
-        return status.cluster_info(replica, rows)
+    async def cluster_info(self) -> Result:
+        return await self.admin.run("cluster_info")
 
-    async def stats(self) -> dict[str, Any]:
-        """The exact row count and the content digest, with their index."""
-        return await self.scans.stats()
+    async def stats(self) -> Result:
+        return await self.admin.run("stats")
 
     def scrub(self, *, begin: bool = False) -> dict[str, Any]:
         """The state of this node's scrub. `begin` first starts a pass, unless one is running."""
@@ -426,13 +361,3 @@ class Node:
     def applied_index(self) -> int:
         """The last index that this node has applied; 0 while no replica runs."""
         return self.replica.applier.applied_index if self.replica is not None else 0
-
-    async def _on_leader(
-        self, verb: str, leader_wait_s: float = LEADER_WAIT_S, **asked: Any
-    ) -> dict[str, Any]:
-        """Run the operation `verb` of node/operations.py on the leader."""
-        timeout_s = asked.get("timeout_s", _STATUS_TIMEOUT_S)
-        here = partial(operations.administer, verb=verb, asked=asked)
-        wait_s = min(leader_wait_s, timeout_s)
-        forward_s = wait_s + timeout_s + 2 * operations.MARGIN_S
-        return dict(await self._leader_calls.run(here, f"admin.{verb}", [asked], forward_s, wait_s))

@@ -1,6 +1,4 @@
-"""The operators' requests, `admin.<verb>`: snapshots, pauses, restore points, the archive and the members.
-
-`administer` carries them out on the leader; any node forwards them there. Three rules hold for all:
+"""What the leader does for the admin operations that node/admin.py declares. Three rules hold for all:
 
 - A request is answered by an entry that was proposed after it came. If the caller goes away, the operation
   goes on.
@@ -37,76 +35,9 @@ from neumann.node import status
 from neumann.raft.quorum import majority
 from neumann.replica.replica import Replica
 
-_SECONDS_MAX = 7 * 86_400
-MARGIN_S = 2.0
-"""The time after its timeout at which an operation is ended that has not ended itself."""
 POLL_S = 0.01
 _ASK_TIMEOUT_S = 2.0
 _SECOND_NS = 1_000_000_000
-
-
-async def administer(replica: Replica, verb: str, asked: dict[str, Any]) -> Any:
-    """Carry out one operation on this node, which has to lead. A leader may have lost its majority without
-    knowing it, so the wait has an end."""
-    timeout_s = _seconds(asked, "timeout_s", 30.0)
-    try:
-        async with asyncio.timeout(timeout_s + MARGIN_S):
-            return await _operate(replica, verb, asked, timeout_s)
-    except TimeoutError:
-        raise OutcomeUnknown(
-            f"{verb} has not ended after {timeout_s:g} s; it may go on", remedy="look, then try again"
-        ) from None
-
-
-async def _operate(replica: Replica, verb: str, asked: dict[str, Any], timeout_s: float) -> Any:
-    match verb:
-        case "snapshot":
-            return await snapshot(replica, timeout_s)
-        case "pause":
-            owner, reason, max_s = _text(asked, "owner"), _text(asked, "reason"), _seconds(asked, "max_s")
-            return await pause_writes(replica, owner, max_s, reason, timeout_s)
-        case "resume":
-            return await resume_writes(replica)
-        case "restore_point":
-            wait_s = timeout_s if asked.get("wait") is True else 0.0
-            return await name_restore_point(replica, _text(asked, "name"), wait_s)
-        case "archive_flush":
-            return await archive_flush(replica, timeout_s)
-        case "archive_check":
-            begin = asked.get("begin") is True
-            return await archive_check(replica, timeout_s, begin=begin)
-        case "archive_stop":
-            return await archive_stop(replica, _text(asked, "reason"))
-        case "members":
-            return member_list(replica)
-        case "member_add":
-            node_id, address = _text(asked, "id"), _text(asked, "address")
-            return await member_add(replica, node_id, address, asked.get("learner") is True)
-        case "member_promote":
-            return await member_promote(replica, _text(asked, "id"))
-        case "member_remove":
-            return await member_remove(replica, _text(asked, "id"))
-        case "leader_transfer":
-            return await leader_transfer(replica, _text(asked, "to"), timeout_s)
-        case "status":
-            return status.cluster_status(replica, replica.archiving.archiver)
-        case "barrier":
-            return await replica.reader.barrier()
-    raise BadInput(f"admin.{verb} is no method of this server")
-
-
-def _seconds(asked: dict[str, Any], key: str, default: float | None = None) -> float:
-    value = asked.get(key, default)
-    if isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= _SECONDS_MAX:
-        return float(value)
-    raise BadInput(f"{key} is {value!r:.40}", remedy=f"a number of seconds above 0, at most {_SECONDS_MAX}")
-
-
-def _text(asked: dict[str, Any], key: str) -> str:
-    value = asked.get(key)
-    if isinstance(value, str):
-        return value
-    raise BadInput(f"{key} is {value!r:.40}", remedy="it is text")
 
 
 # --- snapshots, pauses and restore points -------------------------------------------------------------

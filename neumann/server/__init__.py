@@ -9,9 +9,9 @@ gathered.py   the single writes of many connections, as one run
 
 These serve HTTP:
 
-admin.py      the HTTP server itself, /admin and /health
-members.py    /admin/members, /admin/leader, /admin/rejoin
-snapshots.py  /admin/snapshots: the files of published snapshots
+admin.py      the HTTP server itself, and /health
+operations.py  /admin: a route for each operation of node/admin.py
+snapshots.py  the files of published snapshots
 kv.py         /kv: rows
 query.py      /query: SQL
 metrics.py    /metrics

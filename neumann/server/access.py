@@ -21,7 +21,9 @@ from neumann.env.doors import Files
 from neumann.env.files import read_file
 from neumann.env.tls import Certificates, Tls, is_encrypted, load_certificates
 from neumann.errors import ConfigError, Forbidden, Unauthorized
+from neumann.format.times import NS_PER_S, time_text
 from neumann.node import counting
+from neumann.node.admin import ANY_NODE, LEADER_ONLY, OPERATIONS
 from neumann.node.lines import BESIDE
 from neumann.replica.reader import READ_INDEX
 
@@ -31,26 +33,24 @@ ANYBODY, NODE = "anybody", "node"
 _EVERYTHING = ROLES["operate"] | {NODE}
 _UNPROTECTED_MAX = 1000
 
+_OPERATIONS = {
+    **{ANY_NODE + name: operation for name, operation in OPERATIONS.items()},
+    **{LEADER_ONLY + name: operation for name, operation in OPERATIONS.items() if operation.on_leader},
+    **{name: OPERATIONS[name] for name in ("status", "snapshot", "restore_point")},  # positional parameters
+}
 METHODS: Mapping[str, str] = {
     "hello": ANYBODY,
-    **dict.fromkeys(("status", "admin.status", "admin.members"), "metrics"),
     **dict.fromkeys(("get", "scan", "query", "tables", "watch"), "read"),
     "write": "write",
-    **dict.fromkeys(("snapshot", "restore_point", "log.describe", "log.read"), "backup"),
-    **dict.fromkeys(("admin.snapshot", "admin.restore_point", "admin.pause", "admin.resume"), "backup"),
-    **dict.fromkeys(("admin.archive_flush", "admin.archive_check"), "backup"),
-    **dict.fromkeys(("admin.archive_stop", "admin.leader_transfer"), "operate"),
-    **dict.fromkeys(("admin.member_add", "admin.member_promote", "admin.member_remove"), "operate"),
+    **dict.fromkeys(("log.describe", "log.read"), "backup"),
+    **{method: operation.role for method, operation in _OPERATIONS.items()},
     **dict.fromkeys(("raft", "leader.write", "who", "announce", "leave", BESIDE, READ_INDEX), NODE),
     **dict.fromkeys(("snapshot.describe", "snapshot.read", "table.read", counting.METHOD), NODE),
     **dict.fromkeys(("segment.read", "segment.find"), NODE),
 }
-"""RPC method -> the role that it needs. With `require`, nobody may call a method that is missing here."""
-ADMINISTRATIVE = frozenset(
-    {method for method, role in METHODS.items() if role in ("backup", "operate")}
-    - {"log.describe", "log.read"}
-)
-"""The methods that change something besides rows. Each call is logged."""
+"""RPC method -> the role that it requires. With `require`, a method that is missing here is denied."""
+ADMINISTRATIVE = frozenset(method for method, operation in _OPERATIONS.items() if operation.changes_state)
+"""The methods that change something besides rows. Each call goes into the audit log."""
 
 
 class Caller(NamedTuple):
@@ -150,6 +150,11 @@ class Access:
             "unprotected_total": self._unprotected,
             "certificate_expiry_timestamp_seconds": self._loaded.certificates.expires_s,
         }
+
+    def status(self) -> dict[str, Any]:
+        """The keys that this node adds to the cluster status."""
+        expires_s = self._loaded.certificates.expires_s
+        return {"certificate_expires": time_text(expires_s * NS_PER_S, 0) if expires_s else None}
 
     def asks_http(self) -> bool:
         """Whether an HTTP request needs a credential."""

@@ -7,19 +7,15 @@ The node finishes a request even if the client goes away, except a query.
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Awaitable, Mapping
-from typing import TypeVar
+from collections.abc import Mapping
 
-from neumann.errors import NeumannError, OutcomeUnknown, Unauthorized
+from neumann.errors import NeumannError, Unauthorized
 from neumann.upkeep.metrics import Histogram
 
 _RETRY_AFTER_S = 1
 
 _to_json = json.JSONEncoder(ensure_ascii=False).encode
-
-T = TypeVar("T")
 
 
 class HttpCounters:
@@ -73,15 +69,3 @@ def error_answer(error: NeumannError, status: int | None = None) -> Answer:
     if status == Unauthorized.http_status:
         headers["WWW-Authenticate"] = "Bearer"
     return answer(body, status=status, headers=headers)
-
-
-async def within(timeout_s: float, work: Awaitable[T]) -> T:
-    """The result of `work`; OutcomeUnknown if it takes longer. `work` has to go on by itself when
-    cancelled."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await work
-    except TimeoutError:
-        raise OutcomeUnknown(
-            f"not done within {timeout_s:g} s; it goes on", remedy="see the node's log"
-        ) from None

@@ -40,6 +40,7 @@ class Reload:
         self, node: Node, config: Config, settings: Settings | None = None, access: Access | None = None
     ) -> None:
         self.access = access or Access(load(node.env.disk, config))
+        node.admin.status_parts.append(self.access.status)
         self._node = node
         self._settings = settings
         self._lane = node.env.lane("reload")

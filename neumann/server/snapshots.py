@@ -1,4 +1,4 @@
-"""/admin/snapshots: the snapshots that this node has published, and their files, to copy them over HTTP.
+"""Streams the files of published snapshots, so that they can be copied over HTTP.
 
 Only the manifest and the tables that it names can be fetched. The answer states a file's length before its
 bytes. If the file can't be read to its end, the connection breaks, so that no client takes a part for the
@@ -9,28 +9,24 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 
 from aiohttp import web
 
 from neumann.env.doors import Lane, ReadableFile
-from neumann.errors import BadInput, Corrupt, NotFound, StorageFailed
-from neumann.format import names
+from neumann.errors import BadInput, Corrupt
+from neumann.node import published
+from neumann.node.admin import OPERATIONS
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
-from neumann.server.http import Answer, answer, error_answer
+from neumann.server.http import error_answer
 from neumann.server.request import GeneralRequest, Request
 from neumann.server.routes import BYTES, Header, Reply, route
-from neumann.snapshot import listing
-from neumann.snapshot.publish import Published, list_published, table_path
 
 _CHUNK_BYTES = 1024 * 1024
 _NOT_SATISFIABLE = 416
 _ONE_RANGE = re.compile(r"bytes=(?:(\d{1,19})-(\d{0,19})|-(\d{1,19}))", re.ASCII | re.IGNORECASE)
 _RANGE = Header("Range", "one range of bytes: bytes=0-1023")
-_REMEDY = "check this node's disk; neumann-admin verify-checksums tells what can't be read there"
 _log = logging.getLogger(__name__)
 
 
@@ -45,26 +41,10 @@ class SnapshotRoutes:
         """End the thread that reads files."""
         self._lane.close()
 
-    @route("GET", "/admin/snapshots", "metrics")
-    async def get_snapshots(self, request: Request, inputs: Inputs) -> Answer:
-        """The snapshots that this node has published, newest first."""
-        return answer({"snapshots": [listing.summary(found) for found in await self._published()]})
-
-    @route("GET", "/admin/snapshots/{id}", "backup")
-    async def get_snapshot(self, request: Request, inputs: Inputs) -> Answer:
-        """One published snapshot, with its tables."""
-        return answer(listing.detail(await self._find(inputs["id"])))
-
-    @route("GET", "/admin/snapshots/{id}/content", "backup")
-    async def get_content(self, request: Request, inputs: Inputs) -> Answer:
-        """Its rows and content digest, counted by another member where there is one. `rows` is null while it
-        counts: ask again."""
-        return answer(await self._node.counts.ask(inputs["id"]))
-
     @route(
         "GET",
         "/admin/snapshots/{id}/files/{name}",
-        "backup",
+        OPERATIONS["snapshot_read"].role,
         headers=[_RANGE],
         answers=BYTES,
         statuses=[200, 206],
@@ -72,24 +52,11 @@ class SnapshotRoutes:
     async def get_file(self, request: Request, inputs: Inputs) -> Reply:
         """The bytes of its manifest or of one of its tables; accepts a Range."""
         streamed = request.in_parts()
-        found, name = await self._find(inputs["id"]), inputs["name"]
-        digest = names.parse_table(name)
-        if name != names.MANIFEST and digest is None:
-            raise BadInput(f"{name!r} is no file of a snapshot", remedy="manifest, or a table that it names")
-        missing = NotFound(f"snapshot {found.id} has no file {name}")
-        if name not in _files_of(found):
-            raise missing
-        path = f"{found.path}/{name}"
-        if digest is not None:
-            path = await self._lane.run(partial(table_path, self._node.env.disk, found.path, digest))
+        disk, directory = self._node.env.disk, self._node.paths.snapshots
+        opened, size = await self._lane.run(
+            partial(published.open_file, disk, directory, inputs["id"], inputs["name"])
+        )
         try:
-            with _read_errors(path):
-                opened: ReadableFile = await self._lane.run(partial(self._node.env.disk.open, path))
-        except FileNotFoundError:
-            raise missing from None
-        try:
-            with _read_errors(path):
-                size: int = await self._lane.run(opened.size)
             return await self._send(streamed, opened, size)
         finally:
             await self._lane.run(opened.close)
@@ -133,37 +100,6 @@ class SnapshotRoutes:
             _log.error("GET %s: cut off behind %d of %d bytes: %s", request.path, sent, len(wanted), error)
         if (transport := request.connection.transport) is not None:
             transport.close()
-
-    async def _find(self, wanted: str) -> Published:
-        for found in await self._published():
-            if found.id == wanted:
-                return found
-        raise NotFound(f"this node has no snapshot {wanted}", remedy="GET /admin/snapshots lists them")
-
-    async def _published(self) -> list[Published]:
-        directory = self._node.paths.snapshots
-        with _read_errors(directory):
-            found: list[Published] = await self._lane.run(
-                partial(list_published, self._node.env.disk, directory)
-            )
-        return found
-
-
-@contextmanager
-def _read_errors(path: str) -> Iterator[None]:
-    """Turns a failure of the disk into StorageFailed. FileNotFoundError is left to the caller."""
-    try:
-        yield
-    except FileNotFoundError:
-        raise
-    except OSError as error:
-        raise StorageFailed(f"{path} can't be read: {error.strerror or error}", remedy=_REMEDY) from error
-
-
-def _files_of(found: Published) -> set[str]:
-    """The manifest, even a damaged one, and the tables that it names."""
-    tables = found.manifest.tables if found.manifest is not None else ()
-    return {names.MANIFEST, *(names.table_name(ref.digest) for ref in tables)}
 
 
 def _requested_range(request: Request, size: int) -> range | None:

@@ -283,14 +283,14 @@ async def test_a_snapshot_is_reported_although_this_node_installs_one_meanwhile(
     made the requested snapshot."""
     async with one_node(config_of(tmp_path)) as node:
         await node.write(put("a"))
-        on_leader, replica = node._on_leader, node.replica
+        on_leader, replica = node.admin.on_leader, node.replica
 
-        async def administer_and_close(verb: str, **asked: Any) -> dict[str, Any]:
-            made = await on_leader(verb, **asked)
+        async def administer_and_close(name: str, inputs: dict[str, Any]) -> dict[str, Any]:
+            made = await on_leader(name, inputs)
             node.host.replica = None
             asyncio.get_running_loop().call_later(0.1, setattr, node.host, "replica", replica)
             return made
 
-        monkeypatch.setattr(node, "_on_leader", administer_and_close)
+        monkeypatch.setattr(node.admin, "on_leader", administer_and_close)
         made = await node.snapshot()
         assert made["durable_on"] == ["n1"] and node.replica is replica

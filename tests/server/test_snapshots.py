@@ -117,7 +117,7 @@ async def test_a_disk_error_before_the_first_byte(web: Web, monkeypatch: pytest.
     def is_told(told: Reply, why: str) -> bool:
         body = told.body
         is_ours = (told.status, body["code"]) == (500, "storage_failed") and "checksums" in body["remedy"]
-        return is_ours and f"can't be read: {why}" in body["error"]
+        return is_ours and why in body["error"]
 
     with monkeypatch.context() as patch:
         patch.setattr(RealDisk, "open", has_no_more)

@@ -1,0 +1,38 @@
+"""The HTTP routes of the admin operations, derived from their declarations in node/admin.py."""
+
+from __future__ import annotations
+
+from functools import wraps
+
+from neumann.node.admin import OPERATIONS, Operation
+from neumann.node.inputs import Inputs
+from neumann.node.node import Node
+from neumann.server.http import Answer, answer
+from neumann.server.request import Request
+from neumann.server.routes import Route, route
+
+
+def _route(operation: Operation) -> Route:
+    method, path = operation.route.split()
+    declared = operation.handler or operation.on_leader
+    assert declared is not None
+
+    @wraps(declared, assigned=("__name__", "__doc__"))
+    async def handle(owner: OperationRoutes, request: Request, inputs: Inputs) -> Answer:
+        result = await owner.node.admin.run(operation.name, **inputs)
+        return answer(result, status=202 if operation.background and not inputs.get("wait") else 200)
+
+    body = [each for each in operation.inputs if f"{{{each.name}}}" not in path]
+    query = [*operation.query, *(each for each in body if each.name == "timeout_s")]
+    statuses = [200] if not operation.background or any(each.name == "wait" for each in query) else []
+    statuses += [202] if operation.background else []
+    return route(method, path, operation.role, query=query, body=body, statuses=statuses)(handle)
+
+
+class OperationRoutes:
+    """The owner of these routes."""
+
+    derived_routes = tuple(_route(operation) for operation in OPERATIONS.values() if operation.route)
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
