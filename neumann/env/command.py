@@ -10,7 +10,9 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 
+from neumann.env.child import exit_status
 from neumann.env.doors import CommandEnd
 
 _STDERR_TAIL_BYTES = 2000
@@ -34,13 +36,11 @@ async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
     said = _LastWords(read_end)
     try:
         try:
-            process = await asyncio.create_subprocess_exec(
-                "/bin/sh",
-                "-c",
-                command,
+            process = subprocess.Popen(
+                ("/bin/sh", "-c", command),
                 cwd=directory,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
                 stderr=write_end,
                 start_new_session=True,
             )
@@ -51,10 +51,10 @@ async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
         said.close()
 
 
-async def _end_of(process: asyncio.subprocess.Process, said: _LastWords, timeout_s: float) -> CommandEnd:
+async def _end_of(process: subprocess.Popen[bytes], said: _LastWords, timeout_s: float) -> CommandEnd:
     try:
         async with asyncio.timeout(timeout_s):
-            await process.wait()
+            await exit_status(process)
     except TimeoutError:
         return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
     finally:
@@ -109,8 +109,7 @@ def _reason(status: int) -> str:
     return "exec" if status == _NOT_EXECUTABLE_STATUS else "exit"
 
 
-async def _kill_group(process: asyncio.subprocess.Process) -> None:
+async def _kill_group(process: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
-    if process.returncode is None:
-        await process.wait()
+    await exit_status(process)

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from neumann.env import priority, worker
+from neumann.env.child import python_command
 from neumann.env.disk import RealDisk
 from neumann.env.doors import Files
 from neumann.errors import StorageFailed
@@ -83,6 +84,6 @@ class Helpers:
     def _start(self) -> Popen[bytes]:
         from subprocess import PIPE, Popen  # a short command does without it
 
-        command = (sys.executable, "-P", "-c", _DIE_WITH_PARENT + worker.PROGRAM)
+        command = python_command(_DIE_WITH_PARENT + worker.PROGRAM)
         self._started.append(Popen(command, stdin=PIPE, stdout=PIPE, process_group=0))  # Ctrl-C is for us
         return self._started[-1]

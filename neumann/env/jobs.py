@@ -8,13 +8,14 @@ died fails, and may run again, because jobs write only to temporary names.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import logging
-import sys
+import socket
+import subprocess
 from collections.abc import Mapping
 from typing import Any
 
+from neumann.env.child import exit_status, python_command
 from neumann.env.priority import BE_IDLE
 from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job
 from neumann.errors import StorageFailed
@@ -23,7 +24,7 @@ _NICE = 15
 """A node that writes comes first: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a
 helper still gets a thirtieth of a core, which is enough for some 10,000 rows a second."""
 _AGAIN_S = 1.0
-_NO_ROOM = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
+_NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
 """There is no descriptor, process or memory for it now."""
 log = logging.getLogger(__name__)
 
@@ -53,64 +54,73 @@ class RealJobs:
 class _Helper:
     """One process. Hold `turn` while it works.
 
-    It is known here from the beginning of its start until it has ended. So `stop` finds it, however often the
-    job was cancelled.
+    The process stays referenced until it has been reaped, so `stop` finds it even after a cancellation.
     """
 
     def __init__(self, is_idle: bool) -> None:
         self.turn = asyncio.Lock()
         self._is_idle = is_idle
-        self._start: asyncio.Task[asyncio.subprocess.Process] | None = None
-        self._process: asyncio.subprocess.Process | None = None  # only while it takes jobs
+        self._process: subprocess.Popen[bytes] | None = None
+        self._channel: socket.socket | None = None  # only while the process waits for a job
 
     async def ask(self, request: bytes, function: str) -> bytes:
-        process = self._process
-        if process is None or process.returncode is not None:
-            process = self._process = await self._restart()
-        assert process.stdin is not None and process.stdout is not None
+        if self._channel is None or self._process is None or self._process.poll() is not None:
+            await self._restart()
+        channel, self._channel = self._channel, None  # so that `stop` does not close it under this job
+        assert channel is not None
         try:
-            process.stdin.write(request)
-            await process.stdin.drain()
-            head = await process.stdout.readexactly(LENGTH_BYTES)
-            return await process.stdout.readexactly(int.from_bytes(head, "little"))
-        except (asyncio.IncompleteReadError, ConnectionError) as error:
+            await asyncio.get_running_loop().sock_sendall(channel, request)
+            head = await _receive(channel, LENGTH_BYTES)
+            answer = await _receive(channel, int.from_bytes(head, "little"))
+        except BaseException as error:
+            channel.close()
             await self.stop()
-            raise StorageFailed(f"the helper process died in {function}") from error
-        except asyncio.CancelledError:
-            await self.stop()
+            if isinstance(error, ConnectionError):
+                raise StorageFailed(f"the helper process died in {function}") from error
             raise
+        self._channel = channel
+        return answer
 
     async def stop(self) -> None:
-        start, self._process = self._start, None
-        if start is None:
-            return
-        if not start.done():
-            await asyncio.wait([start])
-        if not start.cancelled() and start.exception() is None:
-            with contextlib.suppress(ProcessLookupError):
-                start.result().kill()
-            await start.result().wait()
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
+        if self._process is not None:
+            self._process.kill()
+            await exit_status(self._process)
 
-    async def _restart(self) -> asyncio.subprocess.Process:
+    async def _restart(self) -> None:
         await self.stop()
         while True:
-            self._start = asyncio.create_task(self._start_once())
             try:
-                return await asyncio.shield(self._start)
+                return self._start()
             except OSError as error:
-                if error.errno not in _NO_ROOM:
+                if error.errno not in _NO_RESOURCES:
                     raise
-                log.warning("a helper process can't start now, and is tried again: %s", error)
+                log.warning("can't start a helper process, retrying: %s", error)
             await asyncio.sleep(_AGAIN_S)
 
-    async def _start_once(self) -> asyncio.subprocess.Process:
+    def _start(self) -> None:
         lower = BE_IDLE if self._is_idle else f"import os; os.nice({_NICE}); "
-        return await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-P",  # ignores a directory `neumann` in the working directory
-            "-c",
-            lower + PROGRAM,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            limit=1 << 24,
-        )
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                # In its own process group: Ctrl-C is for the application, which then closes the store.
+                self._process = subprocess.Popen(
+                    python_command(lower + PROGRAM), stdin=theirs, stdout=theirs, process_group=0
+                )
+            except OSError:
+                ours.close()
+                raise
+        ours.setblocking(False)
+        self._channel = ours
+
+
+async def _receive(channel: socket.socket, size: int) -> bytes:
+    data = bytearray()
+    while len(data) < size:
+        chunk = await asyncio.get_running_loop().sock_recv(channel, size - len(data))
+        if not chunk:
+            raise ConnectionResetError
+        data += chunk
+    return bytes(data)

@@ -40,8 +40,11 @@ def decode_result(answer: bytes) -> dict[str, Any]:
 
 def read_message(source: IO[bytes]) -> bytes | None:
     """The next message, without its length. None if the other end has gone."""
-    size = int.from_bytes(source.read(LENGTH_BYTES), "little")
-    message = source.read(size)
+    try:
+        size = int.from_bytes(source.read(LENGTH_BYTES), "little")
+        message = source.read(size)
+    except ConnectionResetError:  # it died before it had read the last result
+        return None
     return message if 0 < size == len(message) else None
 
 
@@ -61,7 +64,7 @@ def main() -> None:
         try:
             sink.write(answer)
             sink.flush()
-        except BrokenPipeError:
+        except ConnectionError:
             os._exit(0)  # the node was killed, so nobody reads this answer, and no log should mention it
         gc.collect()
         if is_first:  # the first job's imports stay for good: later collections skip them

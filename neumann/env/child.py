@@ -1,0 +1,47 @@
+"""Child processes that run this package, and waiting for a child in an event loop.
+
+Children are started with subprocess.Popen and without `preexec_fn`. The event loop's own spawning is unsafe
+inside an application: uvloop raises RuntimeError if two loops spawn at the same time.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+_PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+_POLL_S_MIN, _POLL_S_MAX = 0.001, 0.02
+
+
+def python_command(code: str) -> list[str]:
+    """The command that runs `code` with this process's interpreter and import path.
+
+    An application may find neumann through its own sys.path, as with `pip install --target`. The working
+    directory is searched only if this package came from there."""
+    path = [os.path.abspath(entry) for entry in sys.path if entry and isinstance(entry, str)]
+    if _PACKAGE_ROOT not in path:
+        path.insert(0, _PACKAGE_ROOT)
+    return [_interpreter(), "-P", "-c", f"import sys; sys.path[:] = {path!a}; {code}"]
+
+
+def _interpreter() -> str:
+    """Under a server that embeds Python, such as uWSGI, sys.executable is that server."""
+    if os.path.basename(sys.executable).lower().startswith("python"):
+        return sys.executable
+    installed = f"{sys.exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
+    return installed if os.path.exists(installed) else sys.executable
+
+
+async def exit_status(process: Popen[Any]) -> int:
+    """Wait for the child to exit. This polls, because SIGCHLD belongs to the application."""
+    import asyncio  # short commands use this module without an event loop
+
+    pause_s = _POLL_S_MIN
+    while (status := process.poll()) is None:
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, _POLL_S_MAX)
+    return status
