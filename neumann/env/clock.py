@@ -7,8 +7,8 @@ import secrets
 import time
 from functools import partial
 
-_ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Elsewhere than on Linux, the monotonic clock goes on in sleep."""
+_ELAPSED = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""A clock that keeps running during sleep. On macOS that is CLOCK_MONOTONIC; Windows has neither."""
 
 
 class RealClock:
@@ -16,7 +16,9 @@ class RealClock:
 
     wall_ns = staticmethod(time.time_ns)
     monotonic_ns = staticmethod(time.monotonic_ns)
-    elapsed_ns = staticmethod(partial(time.clock_gettime_ns, _ELAPSED))
+    elapsed_ns = staticmethod(
+        time.monotonic_ns if _ELAPSED is None else partial(time.clock_gettime_ns, _ELAPSED)
+    )
 
 
 class RealEntropy:

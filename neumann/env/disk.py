@@ -27,6 +27,9 @@ _NO_FILE = frozenset({errno.EISDIR, errno.ENXIO, errno.ENODEV})
 _WRITE = os.O_RDWR | os.O_NOFOLLOW
 """A link is read through, and never written through: it may lead anywhere, and root may be writing."""
 _NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
+_UNSUPPORTED = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
+"""The file system does not know the request, as with network mounts."""
+_ZEROS_BYTES = 1 << 20
 _WAIT_S = 60.0
 _POLL_S = 0.05
 
@@ -51,6 +54,18 @@ def _is_on_event_loop() -> bool:
         return asyncio is not None and asyncio.get_running_loop() is not None
     except RuntimeError:
         return False
+
+
+def _sync(fd: int, usual: Callable[[int], None]) -> None:
+    """On macOS, fsync leaves the data in the drive's cache, and only F_FULLFSYNC survives a power loss."""
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(fd, full_sync)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:  # an I/O error is final (R9)
+                raise
+    usual(fd)
 
 
 class RealFile:
@@ -82,10 +97,15 @@ class RealFile:
         os.ftruncate(self._fd, size)
 
     def allocate(self, size: int) -> None:
-        os.posix_fallocate(self._fd, 0, size)
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(self._fd, 0, size)
+            return
+        # macOS. Real zeros, not a hole: a full disk must show here, before a frame is written.
+        for offset in range(self.size(), size, _ZEROS_BYTES):
+            self.pwrite(bytes(min(_ZEROS_BYTES, size - offset)), offset)
 
     def sync(self) -> None:
-        os.fdatasync(self._fd)
+        _sync(self._fd, getattr(os, "fdatasync", os.fsync))
 
     def close(self) -> None:
         os.close(self._fd)
@@ -184,7 +204,7 @@ class RealDisk:
     def sync_dir(self, path: str) -> None:
         fd = _patiently(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
-            os.fsync(fd)
+            _sync(fd, os.fsync)
         finally:
             os.close(fd)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -31,6 +30,8 @@ _REMEDY = "run it again; with `taskset -c 0` before it, the command needs no hel
 def useful_count(disk: Files) -> int:
     """How many helpers would be of use: 0 on one core, for work that yields to a node, or for a disk that
     other processes can't reach."""
+    if not hasattr(os, "sched_getaffinity"):  # only Linux can kill the helpers when their parent dies
+        return 0
     cores = len(os.sched_getaffinity(0))
     if cores == 1 or priority.is_idle() or not isinstance(disk, RealDisk):
         return 0

@@ -26,11 +26,16 @@ _OUTBOX_BYTES_MAX = 64 * 1024 * 1024
 _REDIAL_S = 0.1
 _DIAL_TIMEOUT_S = 2.0
 _UNACKNOWLEDGED_S = 5
-_SOCKET_OPTIONS = (
-    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_S * 1000),
-    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _UNACKNOWLEDGED_S),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1),
+_SOCKET_OPTIONS = tuple(
+    (level, getattr(socket, name), value)
+    for level, name, value in (
+        (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", _UNACKNOWLEDGED_S * 1000),
+        (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
+        (socket.IPPROTO_TCP, "TCP_KEEPIDLE", _UNACKNOWLEDGED_S),
+        (socket.IPPROTO_TCP, "TCP_KEEPALIVE", _UNACKNOWLEDGED_S),  # the name of TCP_KEEPIDLE on macOS
+        (socket.IPPROTO_TCP, "TCP_KEEPINTVL", 1),
+    )
+    if hasattr(socket, name)
 )
 """A connection whose other end is silent is given up and opened again. The kernel alone would wait for
 minutes, which is longer than most partitions last."""

@@ -38,6 +38,9 @@ def is_idle() -> bool:
 def _lower() -> None:
     while (left_s := _FREE_CPU_S - time.process_time()) > 0:
         time.sleep(max(left_s, 0.05))
+    if not hasattr(os, "sched_setscheduler"):  # macOS
+        os.nice(19)
+        return
     if os.getsid(0) == os.getpid():
         with contextlib.suppress(OSError), open(_AUTOGROUP, "w", encoding="ascii") as file:
             file.write("19")
