@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Self
 
-from neumann.client import Store
+from neumann.client import Store, arguments
 from neumann.client.watch import WATCH_S
-from neumann.config import Config
+from neumann.config import Config, NodeConfig
 from neumann.errors import Unavailable
 from neumann.format import command
 from neumann.machine.outcome import index_of
@@ -30,8 +30,8 @@ class EmbeddedStore(Store):
 
     def __init__(self, path: str, config: Config | None = None) -> None:
         config = config or Config()
-        own = config.node
-        self._config = replace(config, node=replace(own, id=own.id or NODE_ID, data_dir=path, peers={}))
+        own = NodeConfig(config.node.id or NODE_ID, path, listen="", admin_listen="")
+        self._config = replace(config, node=own)
         self._node: Node | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -40,6 +40,7 @@ class EmbeddedStore(Store):
         self._node = await Node.start(self._config, real_env(), bootstrap=True)
         try:
             await self._node.barrier()
+            await self._node.host.running_replica().expiry.catch_up()
         except BaseException:
             await self.close()
             raise
@@ -73,16 +74,14 @@ class EmbeddedStore(Store):
     async def tables(self, *, stale: bool = False) -> list[str]:
         return await self._own_node().tables(stale)
 
-    async def query(
-        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
-    ) -> QueryResult:
+    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
         return await self._own_node().query(sql, params, stale=stale, rows_max=rows_max)
 
     async def snapshot(self) -> dict[str, Any]:
         return await self._own_node().snapshot()
 
     async def restore_point(self, name: str) -> dict[str, Any]:
-        return await self._own_node().restore_point(name)
+        return await self._own_node().restore_point(arguments.text("name", name))
 
     async def _commit(self, plain: command.Command) -> int:
         return await self.write(command.encode(plain))

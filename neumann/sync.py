@@ -13,14 +13,15 @@ forked child makes a thread of its own: a store from `connect` goes on there, on
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 import neumann
-from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row
+from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
 from neumann.client.blocking import LocksAndWatches
+from neumann.client.rows import Operation, Update
 from neumann.embedded import EmbeddedStore
-from neumann.env.loop_thread import LoopThread
+from neumann.env.loop_thread import LoopThread, Turns
 from neumann.errors import Unavailable
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
@@ -48,6 +49,7 @@ class Store(LocksAndWatches):
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
+        self._updating = Turns()
         self._thread: LoopThread | None = None
         self._of_parent: LoopThread | None = None  # keeps its loop from being deleted in a forked child
 
@@ -76,14 +78,41 @@ class Store(LocksAndWatches):
     get = _blocking(neumann.Store.get)
     put = _blocking(neumann.Store.put)
     delete = _blocking(neumann.Store.delete)
-    batch = _blocking(neumann.Store.batch)
-    update = _blocking(neumann.Store.update)
-    delete_all = _blocking(neumann.Store.delete_all)
     tables = _blocking(neumann.Store.tables)
     query = _blocking(neumann.Store.query)
     snapshot = _blocking(neumann.Store.snapshot)
     restore_point = _blocking(neumann.Store.restore_point)
     index = _blocking(neumann.Store.index)
+
+    # The application's generators and callbacks run in the caller's thread. In the store's thread they would
+    # stall all other callers, and the renewal of their locks.
+
+    def batch(self, operations: Iterable[Operation]) -> int:
+        """Write all operations at one index, or none of them."""
+        operations = arguments.items("operations", operations)
+        return self._run(self._store.batch(operations))
+
+    def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
+        """See neumann.Store.update. `function` runs in the calling thread."""
+        update = Update(self._store, table, key)
+        with self._updating.turn(f"{update.table}/{update.key}"):
+            while True:
+                value = function(self._run(update.read()))
+                if self._run(update.write(value)):
+                    return value
+
+    def delete_all(
+        self, table: str, *, prefix: str = "", progress: Callable[[int], None] | None = None
+    ) -> int:
+        """See neumann.Store.delete_all. `progress` runs in the calling thread."""
+        deleted, start = 0, ""
+        while True:
+            count, start = self._run(self._store._delete_page(table, prefix, start))
+            deleted += count
+            if count and progress is not None:
+                progress(deleted)
+            if not start:
+                return deleted
 
     def scan(
         self,

@@ -127,8 +127,8 @@ def test_an_update_makes_the_new_value_of_the_old_one(store: Store) -> None:
         store.update("updated", "n", lambda old: 1 / 0)
     with pytest.raises(BadInput, match="updated/n returned None; nothing was written; return the new value"):
         store.update("updated", "n", lambda old: old.append(1))
-    with pytest.raises(BadInput, match="can't use the store"):
-        store.update("updated", "n", lambda old: store.get("updated", "n"))
+    with pytest.raises(BadInput):
+        store.update("updated", "n", lambda old: store.update("updated", "n", str))
     assert store.get("updated", "n") == row
 
 

@@ -20,9 +20,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Self, cast
 
+from neumann.client import arguments
 from neumann.client.contact import Cluster, Contact
 from neumann.client.session import Session
 from neumann.client.store import Store
@@ -57,7 +58,7 @@ class Client(Store):
         for address in addresses:
             split_address(address)
         self._cluster = Cluster(list(addresses), credentials=credentials or Credentials())
-        self._timeout_s = timeout_s
+        self._timeout_s = arguments.seconds("timeout_s", timeout_s)
         self._contacts: list[Contact] = []
         self._level = 1
 
@@ -110,15 +111,12 @@ class Client(Store):
             return index_of(index, outcome)
         return await self._commit(plain)
 
-    async def query(
-        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
-    ) -> QueryResult:
-        given = params if isinstance(params, Mapping) else tuple(params)
-        answer = await self._call("query", (sql, given, stale, rows_max))
+    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
+        answer = await self._call("query", (sql, params, stale, rows_max))
         return QueryResult(list(answer[0]), list(answer[1]), answer[2])
 
     async def tables(self, *, stale: bool = False) -> list[str]:
-        return list(await self._call("tables", (stale,)))
+        return list(await self._call("tables", (bool(stale),)))
 
     async def status(self) -> dict[str, Any]:
         """The answer of /admin/status."""
@@ -128,7 +126,7 @@ class Client(Store):
         return dict(await self._call("admin.snapshot", ({"timeout_s": self._timeout_s},)))
 
     async def restore_point(self, name: str) -> dict[str, Any]:
-        return dict(await self._call("admin.restore_point", ({"name": name},)))
+        return dict(await self._call("admin.restore_point", ({"name": arguments.text("name", name)},)))
 
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         return cast("Sequence[Any] | None", await self._call("get", (table, key, stale)))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
+from neumann.client import arguments
+from neumann.client.arguments import text
 from neumann.env.clock import RealEntropy
 from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge
 from neumann.format import command
@@ -81,7 +83,8 @@ class Rows(ABC):
 
     async def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""
-        found = await self._read(table, key, stale)
+        table, key = text("table", table), text("key", key)
+        found = await self._read(table, key, bool(stale))
         return None if found is None else Row(table, key, command.unpack_value(found[0]), found[1], found[2])
 
     async def put(
@@ -106,8 +109,9 @@ class Rows(ABC):
         """Remove a row; returns the index of the delete."""
         return await self._write(command.delete(table, key, condition(False, if_revision)))
 
-    async def batch(self, operations: Sequence[Operation]) -> int:
+    async def batch(self, operations: Iterable[Operation]) -> int:
         """Write all operations at one index, or none of them."""
+        operations = arguments.items("operations", operations)
         if any(isinstance(op, Put | Extend) and op.expires_in is not None for op in operations):
             command.check_expiry(await self._feature_level())
         return await self._write(batch_of(operations))
@@ -117,27 +121,13 @@ class Rows(ABC):
 
         `function` gets None if there is no row. It runs again if another client has changed the row
         meanwhile, so no change is lost. An exception in it ends the update, and nothing is written."""
-        loop = asyncio.get_running_loop()
-        turn = self._turns.setdefault((loop, table, key), asyncio.Lock())
-        async with turn:  # in one program the updates of a row queue, and do not disturb each other
-            longest = 1
+        update = Update(self, table, key)
+        row = asyncio.get_running_loop(), update.table, update.key
+        async with self._turns.setdefault(row, asyncio.Lock()):  # queue, rather than conflict with each other
             while True:
-                begun_s = loop.time()
-                row = await self.get(table, key)
-                value = function(None if row is None else row.value)
-                if value is None:
-                    raise BadInput(
-                        f"the function for {table}/{key} returned None; nothing was written",
-                        remedy="return the new value, also if the function changes the old one in place",
-                    )
-                revision = None if row is None else row.revision
-                try:
-                    await self.put(table, key, value, if_absent=row is None, if_revision=revision)
+                value = function(await update.read())
+                if await update.write(value):
                     return value
-                except ConditionFailed:
-                    share = self._entropy.randrange(1000) / 1000
-                    await asyncio.sleep(share * longest * (loop.time() - begun_s))
-                    longest = min(2 * longest, 2**_WAITS_DOUBLE)
 
     @cached_property
     def _turns(self) -> WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str, str], asyncio.Lock]:
@@ -156,14 +146,20 @@ class Rows(ABC):
         error ends it early, the rest is still there: call it again."""
         deleted, start = 0, ""
         while True:
-            rows, start = await self._page(table, start, "", prefix, _PAGE_ROWS, False, False)
-            if rows:
-                await self._delete([key for key, *_ in rows], table)
-                deleted += len(rows)
-                if progress is not None:
-                    progress(deleted)
+            count, start = await self._delete_page(table, prefix, start)
+            deleted += count
+            if count and progress is not None:
+                progress(deleted)
             if not start:
                 return deleted
+
+    async def _delete_page(self, table: str, prefix: str, start: str) -> tuple[int, str]:
+        """Delete one page of rows; returns their number and the next page's start."""
+        table, prefix = text("table", table), text("prefix", prefix)
+        rows, start = await self._page(table, start, "", prefix, _PAGE_ROWS, False, False)
+        if rows:
+            await self._delete([key for key, *_ in rows], table)
+        return len(rows), start
 
     async def _delete(self, keys: Sequence[str], table: str) -> None:
         """Delete these rows in as few batches as the cluster's limits allow."""
@@ -200,10 +196,12 @@ class Rows(ABC):
         stale: bool = False,
     ) -> AsyncIterator[Row]:
         """Rows in the order of their keys, page by page; each page is of one moment."""
-        remaining = limit
+        table, prefix = text("table", table), text("prefix", prefix)
+        start, stop = text("start", start), text("stop", stop)
+        remaining = arguments.count("limit", limit)
         while remaining is None or remaining > 0:
             count = _PAGE_ROWS if remaining is None else min(remaining, _PAGE_ROWS)
-            rows, cursor = await self._page(table, start, stop, prefix, count, reverse, stale)
+            rows, cursor = await self._page(table, start, stop, prefix, count, bool(reverse), bool(stale))
             for key, packed, revision, time_ns in rows:
                 yield Row(table, key, command.unpack_value(packed), revision, time_ns)
             if not cursor:
@@ -219,11 +217,16 @@ class Rows(ABC):
     async def tables(self, *, stale: bool = False) -> list[str]:
         """Names of the tables that hold a row."""
 
-    @abstractmethod
     async def query(
         self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
     ) -> QueryResult:
-        """One SQL statement over all tables at one moment: columns, rows, and the index it holds for."""
+        """Run one SQL statement on a consistent view of all tables; returns columns, rows and the index."""
+        rows_max = arguments.count("rows_max", rows_max)
+        return await self._query(text("sql", sql), arguments.sql_params(params), bool(stale), rows_max)
+
+    @abstractmethod
+    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
+        """Run a statement whose arguments have been checked."""
 
     @abstractmethod
     async def snapshot(self) -> dict[str, Any]:
@@ -253,6 +256,43 @@ class Rows(ABC):
         begins; "" at the end."""
 
 
+class Update:
+    """The attempts of one `update`. The caller runs its function between `read` and `write`."""
+
+    def __init__(self, store: Rows, table: str, key: str) -> None:
+        self.table, self.key = text("table", table), text("key", key)
+        self._store = store
+        self._revision: int | None = None
+        self._started_s = 0.0
+        self._backoff = 1
+
+    async def read(self) -> Any:
+        """The row's value, or None."""
+        self._started_s = asyncio.get_running_loop().time()
+        row = await self._store.get(self.table, self.key)
+        self._revision = None if row is None else row.revision
+        return None if row is None else row.value
+
+    async def write(self, value: Any) -> bool:
+        """Write unless the row has changed since `read`. After a conflict, back off and return False."""
+        if value is None:
+            raise BadInput(
+                f"the function for {self.table}/{self.key} returned None; nothing was written",
+                remedy="return the new value, also if the function changes the old one in place",
+            )
+        revision = self._revision
+        try:
+            await self._store.put(
+                self.table, self.key, value, if_absent=revision is None, if_revision=revision
+            )
+        except ConditionFailed:
+            attempt_s = asyncio.get_running_loop().time() - self._started_s
+            await asyncio.sleep(self._store._entropy.randrange(1000) / 1000 * self._backoff * attempt_s)
+            self._backoff = min(2 * self._backoff, 2**_WAITS_DOUBLE)
+            return False
+        return True
+
+
 def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | None:
     """The condition as a command has it; BadInput if both are given."""
     if if_absent and if_revision is not None:
@@ -262,7 +302,7 @@ def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | 
     return (command.REVISION, if_revision) if if_revision is not None else None
 
 
-def batch_of(operations: Sequence[Operation]) -> command.Command:
+def batch_of(operations: Iterable[Operation | object]) -> command.Command:
     """The command of a batch."""
     plain: list[command.Operation] = []
     records: list[command.Operation] = []
@@ -277,7 +317,9 @@ def batch_of(operations: Sequence[Operation]) -> command.Command:
             records.append(command.expiry_record(op.table, op.key, op.expires_in, op.if_revision))
         elif isinstance(op, Delete):
             plain.append((command.DELETE, op.table, op.key, condition(False, op.if_revision), None))
-        else:
+        elif isinstance(op, Check):
             wanted = condition(op.if_absent, op.if_revision)
             plain.append((command.CHECK, op.table, op.key, wanted, None))
+        else:
+            raise BadInput(f"a batch takes Put, Delete, Check and Extend, not {type(op).__name__}")
     return command.batch(plain + records)

@@ -7,10 +7,12 @@ the exception.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import threading
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import uvloop
 
@@ -58,3 +60,27 @@ class LoopThread:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+
+
+class Turns:
+    """One mutex for each name that is in use, so that threads update a row one after another."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._mutexes: WeakValueDictionary[str, threading.RLock] = WeakValueDictionary()
+        self._held: set[tuple[int, str]] = set()
+
+    @contextlib.contextmanager
+    def turn(self, name: str) -> Iterator[None]:
+        """Hold the mutex of this name. BadInput if this thread holds it already."""
+        holder = threading.get_ident(), name
+        if holder in self._held:
+            raise BadInput(f"the update function of {name} can't update that row itself")
+        with self._guard:
+            mutex = self._mutexes.setdefault(name, threading.RLock())
+        with mutex:
+            self._held.add(holder)
+            try:
+                yield
+            finally:
+                self._held.discard(holder)

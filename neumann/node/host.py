@@ -20,6 +20,7 @@ from neumann.config import Config
 from neumann.env import Env
 from neumann.env.files import is_full
 from neumann.errors import (
+    ConfigError,
     Corrupt,
     DiskFull,
     FormatTooNew,
@@ -111,9 +112,20 @@ class Host:
         self.env.net.bind(self)
         try:
             await self.lane.run(self._lock_directory)
+            self._refuse_member_without_port()
             await self._begin()
         except BaseException as error:
             await end_all(self.stop, failed=error)
+
+    def _refuse_member_without_port(self) -> None:
+        """It could never see a leader, and would advise forcing a new timeline while the cluster runs."""
+        others = self.on_disk.other_voters
+        if others and not self.config.node.listen:
+            raise ConfigError(
+                f"{self.paths.root} belongs to a cluster with {', '.join(others)}",
+                remedy="open it with its node_id, listen and peers, or use neumann.connect",
+                detail={"key": "[node] peers"},
+            )
 
     def _lock_directory(self) -> None:
         disk = self.env.disk

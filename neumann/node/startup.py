@@ -94,6 +94,7 @@ class DiskState(NamedTuple):
     given_up: GivenUp | None = None
     data_dir: str = ""
     feature_level: int = 1
+    other_voters: tuple[str, ...] = ()
 
     @property
     def votes(self) -> bool:
@@ -452,7 +453,7 @@ def _newest_configuration(
     has moved begins with a manifest that has its old address."""
     newest = manifest.configuration
     own = newest.member(node_id)
-    is_sure = len(newest.voters) > 1 and own is not None and address in ("", own.address)
+    is_sure = len(newest.voters) > 1 and own is not None and address == own.address
     for path in () if is_sure else _segments_behind(disk, paths, manifest):
         with contextlib.suppress(Corrupt):  # opening the log will report the damage
             for configuration in configurations_of(read_file(disk, path), path):
@@ -505,6 +506,7 @@ def _member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:
     found = DiskState(
         vote=True,
         sole_voter=newest.voters == (node_id,),
+        other_voters=tuple(voter for voter in newest.voters if voter != node_id),
         history=manifest.history,
         members_index=manifest.point.index,
         feature_level=manifest.feature_level,

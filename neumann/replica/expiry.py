@@ -8,6 +8,7 @@ and stays.
 Each node measures the time on a clock that never jumps, from when it applied the record. So a new leader
 knows it too. Only for records from before the start of its process does log time say how old they were, and
 then each row keeps at least ten seconds, or its whole time if that is shorter: clocks may have been wrong.
+A node without any port has no such grace period: its program may run for less than ten seconds each time.
 A node that was behind counts from when it caught up: never early, but late.
 The time between a backup and its restore does not count.
 
@@ -17,6 +18,7 @@ records in memory were replaced by later ones.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import logging
 from collections.abc import Sequence
@@ -38,6 +40,7 @@ from neumann.upkeep.repair import Repair
 log = logging.getLogger(__name__)
 
 _SECOND_NS = 1_000_000_000
+_POLL_S = 0.001
 _PAGE_ROWS = 1000
 _AT_ONCE = 1000
 _AGAIN_NS = _SECOND_NS
@@ -83,6 +86,8 @@ class Expiry:
         self._next_id = 0
         self._read_at_ns = 0
         self._is_reading = False
+        self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
+        self._has_failed = False
 
     def became_leader(self) -> None:
         """Forget what an earlier leadership knew."""
@@ -106,6 +111,20 @@ class Expiry:
             ripe.append(heapq.heappop(self._due))
         if ripe:
             self._look_at(ripe)
+
+    async def catch_up(self) -> None:
+        """On a node without ports, wait until the rows that are overdue now are deleted.
+
+        Returns early if that is impossible, as while writes are paused: the store must open for reads."""
+        context, now_ns = self._context, self._clock.elapsed_ns()
+        while self._is_portless and context.raft.role == "leader" and context.write_gate() is None:
+            if not (self._is_reading or self._sent):
+                if self._has_failed or (
+                    self._read_at_ns and not (self._due and self._due[0].at_ns <= now_ns)
+                ):
+                    return
+                self.check()
+            await asyncio.sleep(_POLL_S)
 
     # --- reading, in a lane ----------------------------------------------------------------------
 
@@ -152,10 +171,13 @@ class Expiry:
         if self._log_ahead_ns is None:  # from now on, a jump of the clocks does not count
             self._log_ahead_ns = self._log_time.now_ns() - now_ns
         ends_ns = written_ns + _undone_ns(self._history, written_ns) + has_ns - self._log_ahead_ns
+        if self._is_portless:
+            return _Due(ends_ns, address, revision)
         return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
 
     def _failed_to_read(self, error: BaseException) -> None:
         log.warning("expiring rows can't be read, and stay for now: %s", error)
+        self._has_failed = True
         self._is_reading = False
 
     def _look_at(self, ripe: list[_Due]) -> None:

@@ -282,8 +282,10 @@ class Membership:
         """The only member may have moved. Others could not join it at its old address."""
         own, configuration = self._config.node, self._raft.configuration
         member = configuration.member(own.id)
-        is_alone = len(configuration.members) == 1 and bool(own.peers)
+        is_alone = len(configuration.members) == 1
         if not is_alone or member is None or member.address == own.advertise:
+            return False
+        if member.address and not own.peers:  # a store that was created without a port has no address yet
             return False
         log.info("this node has moved from %s to %s", member.address, own.advertise)
         self._proposer.propose_now(configuration.with_member(member._replace(address=own.advertise)))

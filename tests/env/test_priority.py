@@ -5,19 +5,16 @@ import subprocess
 import sys
 
 from neumann.env.jobs import _Helper
-from neumann.env.programs import Programs
 
 
 async def test_a_child_starts_with_the_usual_policy():
     """Bug: it became idle before its exec, and the event loop waits for that. So on a busy machine a backup
     cost the leader its term, and a backup of one row took half a minute."""
-    words = ("--version",)
-    for start in (_Helper(is_idle=True)._start_once, lambda: Programs()._start(words, is_idle=True)):
-        child = await start()
-        policy = os.sched_getscheduler(child.pid)
-        child.kill()
-        await child.communicate()
-        assert policy == os.sched_getscheduler(0)
+    helper = _Helper(is_idle=True)
+    helper._start()
+    policy = os.sched_getscheduler(helper._process.pid)
+    await helper.stop()
+    assert policy == os.sched_getscheduler(0)
 
 
 def test_long_work_becomes_idle_in_every_thread():

@@ -16,7 +16,7 @@ from neumann.client import Extend, Held, Put, Store
 from neumann.errors import Compacted, ConditionFailed, LockLost
 from neumann.format import command
 from neumann.machine.outcome import index_of
-from neumann.query.statement import Params, QueryResult
+from neumann.query.statement import QueryResult
 from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.expiry import GUARDED
 from tests.sim.checkers.watching import Seen, check_watched
@@ -62,9 +62,7 @@ class SimStore(Store):
     async def tables(self, *, stale: bool = False) -> list[str]:
         raise NotImplementedError
 
-    async def query(
-        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
-    ) -> QueryResult:
+    async def _query(self, *_: object) -> QueryResult:
         raise NotImplementedError
 
     async def snapshot(self) -> dict[str, Any]:

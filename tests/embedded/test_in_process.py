@@ -1,0 +1,246 @@
+"""The in-process store inside other people's programs: vendored, threaded, short-lived, not on Linux."""
+
+from __future__ import annotations
+
+import enum
+import errno
+import fcntl
+import os
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import msgpack
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import Put
+from neumann.env.disk import RealDisk
+from neumann.errors import BadInput, ConfigError
+from neumann.runtime import real_env
+from tests.node.test_expiry import Clock
+from tests.procedures.cluster import Cluster
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def run(code, *arguments, python=sys.executable, **options):
+    done = subprocess.run(
+        [python, "-c", code, *map(str, arguments)], capture_output=True, text=True, timeout=120, **options
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def test_helpers_find_a_vendored_package(tmp_path):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
+    code = """
+import sys
+sys.path[:0] = sys.argv[1:]
+import neumann.sync
+with neumann.sync.open("data") as db:
+    db.put("t", "k", 1)
+    db.snapshot()
+    print(db.get("t", "k").value)
+"""
+    libraries = Path(msgpack.__file__).parents[1]
+    environ = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    assert (
+        run(code, ROOT, libraries, python=tmp_path / "bare/bin/python", cwd=tmp_path, env=environ).stdout
+        == "1\n"
+    )
+
+
+def test_stores_in_one_program_spawn_at_the_same_time(tmp_path):
+    barrier = threading.Barrier(4)
+
+    def tenant(number):
+        archive = tmp_path / f"archive{number}"
+        archive.mkdir()
+        with neumann.sync.open(tmp_path / f"{number}", archive_command=f"cp %p {archive}/%f") as db:
+            db.put("t", "k", 1)
+            barrier.wait(60)
+            db.snapshot()
+            return db.put("t", "k", 2)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(tenant, range(4)))
+
+
+def test_callbacks_of_the_sync_store_run_in_the_calling_thread(tmp_path):
+    threads = []
+
+    def note(value=None):
+        threads.append(threading.current_thread())
+        with ThreadPoolExecutor(1) as other:  # another thread is served meanwhile
+            other.submit(db.put, "other", "k", 1).result(30)
+        return 1
+
+    with neumann.sync.open(tmp_path) as db:
+        db.batch(Put("t", key, note()) for key in "ab")
+        db.update("t", "a", note)
+        assert db.delete_all("t", progress=note) == 2
+    assert threads == [threading.current_thread()] * 4
+
+
+def test_threads_that_update_one_row_queue(tmp_path):
+    calls = []
+
+    def increment(old):
+        calls.append(old)
+        return (old or 0) + 1
+
+    with neumann.sync.open(tmp_path) as db, ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(lambda _: db.update("t", "n", increment), range(40))) == list(range(1, 41))
+    assert len(calls) == 40
+
+
+async def test_open_deletes_overdue_rows(tmp_path, monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr("neumann.embedded.real_env", lambda: replace(real_env(), clock=clock))
+    async with neumann.open(tmp_path) as db:
+        await db.batch([Put("t", f"{n}", n, expires_in=5) for n in range(2500)])
+        await db.put("t", "later", 1, expires_in=1000)
+        await db.put("t", "0", "rewritten")
+    clock.passed_s = 6
+    async with neumann.open(tmp_path) as db:
+        assert [row.key async for row in db.scan("t")] == ["0", "later"]
+
+
+async def test_a_paused_store_with_overdue_rows_opens(tmp_path):
+    async with neumann.open(tmp_path) as db:
+        await db.put("t", "k", 1, expires_in=0.5)
+        await db.node.pause_writes()
+    time.sleep(0.5)
+    async with neumann.open(tmp_path) as db:
+        assert await db.get("t", "other") is None
+
+
+def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        member = cluster.leader()
+        member.stop()
+        before = {path: path.read_bytes() for path in member.data.glob("raft/*") if path.is_file()}
+        for node_id in (member.id, "embedded"):
+            with pytest.raises(ConfigError) as refused, neumann.sync.open(member.data, node_id=node_id):
+                pass
+            assert refused.value.detail == {"key": "[node] peers"}
+            assert "new-timeline" not in str(refused.value)
+        assert before == {path: path.read_bytes() for path in before}
+
+
+class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
+    T = "t"
+
+
+@pytest.fixture(scope="module", params=["open", "connect"])
+def store(request, tmp_path_factory):
+    root = tmp_path_factory.mktemp(request.param)
+    if request.param == "open":
+        with neumann.sync.open(root / "data") as db:
+            yield db
+        return
+    with Cluster(root, ids=("n1",)) as cluster:
+        cluster.start("--bootstrap")
+        with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+            yield db
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda db: db.get("t", None),
+        lambda db: db.get("t", 1, stale=True),
+        lambda db: db.get(b"t", "k"),
+        lambda db: db.get("t", "\ud800"),
+        lambda db: db.put("t", None, 1),
+        lambda db: db.put("t", 1, 1, expires_in=1),
+        lambda db: db.delete("t", None),
+        lambda db: db.update("t", None, str),
+        lambda db: db.batch(None),
+        lambda db: db.batch(Put("t", "k", 1)),
+        lambda db: db.batch([("t", "k", 1)]),
+        lambda db: list(db.scan("t", prefix=None)),
+        lambda db: list(db.scan("t", start=1)),
+        lambda db: list(db.scan("t", limit="1")),
+        lambda db: db.delete_all("t", prefix=None),
+        lambda db: db.query(None),
+        lambda db: db.query("SELECT ?", "a"),
+        lambda db: db.query("SELECT ?", [object()]),
+        lambda db: db.query("SELECT 1", rows_max="1"),
+        lambda db: db.restore_point(None),
+    ],
+)
+def test_every_store_rejects_the_same_arguments(store, mistake):
+    revision = store.put("t", "None", 1)
+    with pytest.raises(BadInput):
+        mistake(store)
+    assert [row.revision for row in store.scan("t")] == [revision]
+
+
+def test_every_store_accepts_the_same_arguments(store):
+    store.batch(Put("generated", key, 1) for key in "t")
+    assert store.get("generated", Table.T, stale=0).value == 1
+    assert [row.key for row in store.scan("generated", prefix=Table.T, reverse=1)] == ["t"]
+    assert "generated" in store.tables(stale=1)
+    assert store.query("SELECT ?", iter([2])).rows == [(2,)]
+
+
+LIKE_MACOS = """
+import os, socket, time
+for module, names in (
+    (os, "fdatasync posix_fallocate posix_fadvise sched_getaffinity sched_setscheduler SCHED_IDLE O_PATH"),
+    (socket, "TCP_USER_TIMEOUT TCP_KEEPIDLE SO_PEERCRED"),
+    (time, "CLOCK_BOOTTIME"),
+):
+    for name in names.split():
+        delattr(module, name)
+import neumann.env.child as child
+command = child.python_command
+child.python_command = lambda code: command(f"exec({LIKE_MACOS!r}, {{'LIKE_MACOS': {LIKE_MACOS!r}}}); {code}")
+"""
+
+
+def test_without_the_calls_that_macos_lacks(tmp_path):
+    code = f"""
+exec({LIKE_MACOS!r}, {{"LIKE_MACOS": {LIKE_MACOS!r}}})
+import neumann.sync
+for run in range(2):
+    with neumann.sync.open("data") as db:
+        db.put("t", str(run), "x" * 100_000)
+        db.snapshot()
+        print(len(list(db.scan("t"))))
+"""
+    assert run(code, cwd=tmp_path).stdout == "1\n2\n"
+
+
+@pytest.mark.parametrize(("failure", "fallbacks"), [(0, 0), (errno.ENOTSUP, 2), (errno.EIO, None)])
+def test_full_fsync_is_used_where_it_exists(tmp_path, monkeypatch, failure, fallbacks):
+    requests, fsyncs = [], []
+
+    def control(fd, request):
+        requests.append(request)
+        if failure:
+            raise OSError(failure, os.strerror(failure))
+
+    file = RealDisk().open(str(tmp_path / "file"), write=True, create=True)
+    monkeypatch.delattr(os, "fdatasync")
+    monkeypatch.setattr(os, "fsync", fsyncs.append)
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    if fallbacks is None:
+        with pytest.raises(OSError):
+            file.sync()
+        assert not fsyncs
+    else:
+        file.sync()
+        RealDisk().sync_dir(str(tmp_path))
+        assert (requests, len(fsyncs)) == ([51, 51], fallbacks)
+    file.close()
