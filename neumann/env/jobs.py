@@ -104,10 +104,14 @@ class _Helper:
         lower = BE_IDLE if self._is_idle else f"import os; os.nice({_NICE}); "
         ours, theirs = socket.socketpair()
         with theirs:
+            theirs.setblocking(True)  # whatever socket.setdefaulttimeout says
             try:
                 # In its own process group: Ctrl-C is for the application, which then closes the store.
                 self._process = subprocess.Popen(
-                    python_command(lower + PROGRAM), stdin=theirs, stdout=theirs, process_group=0
+                    python_command(lower + PROGRAM),
+                    stdin=theirs.fileno(),
+                    stdout=theirs.fileno(),
+                    process_group=0,
                 )
             except OSError:
                 ours.close()
