@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import re
 from collections import Counter
@@ -54,6 +55,8 @@ _GUARDED_COPY = re.compile(
 )
 """A command that refuses a file that is there, and else puts it there as its last step."""
 _PLACEHOLDER = re.compile("%([pf%])")
+_SEE_LOG = "; see the leader's log"
+_DIGEST = "sha256:"
 _QUICK_TRIES = 3
 _QUICK_RETRY_S = 1.0
 _RETRY_S_MAX = 60.0
@@ -167,6 +170,11 @@ def substitute(command: str, path: str, name: str) -> str:
     return _PLACEHOLDER.sub(lambda match: values[match[1]], command)
 
 
+def _digest(command: str) -> str:
+    """Identifies a command in raft/archived."""
+    return _DIGEST + hashlib.sha256(command.encode(errors="surrogatepass")).hexdigest()
+
+
 class Archiver:
     """See the module. Call `run` once for each leadership, and `wake` when there may be something to do."""
 
@@ -183,6 +191,7 @@ class Archiver:
         self._pushed_through = 0
         self._is_asked = False
         self._is_retry_due = False
+        self._hide_noted_command()
 
     @property
     def is_held(self) -> bool:
@@ -352,14 +361,16 @@ class Archiver:
         path = self._one_word(path)
         command = substitute(settings.command, path, name)
         end: CommandEnd = await self._env.run_command(command, self._paths.root, settings.timeout_s)
-        if end.reason != "ok":
-            said = end.stderr_tail.splitlines()[-1] if end.stderr_tail else f"exit status {end.status}"
-            if other := await self._find_other(settings, path, name):
-                said = f"{other} is there, and is another file: move it away"
-            elif other is not None:
-                end = CommandEnd("ok", 0, "")
-        if end.reason != "ok":
-            await self._failed(end.reason, name, said)
+        other = await self._find_other(settings, path, name) if end.reason != "ok" else ""
+        if other != "":
+            # The command is a secret, and its output may quote it: both go to the log only.
+            problem = end.stderr_tail if end.reason == "timeout" else f"exit status {end.status}"
+            private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
+            if other:
+                problem, private = "the archive has a different file with this name: move it away", other
+            elif private == problem:
+                private = ""
+            await self._failed(end.reason, name, problem + (_SEE_LOG if private else ""), private)
             return False
         status = self.status
         if status.failures_in_a_row:
@@ -392,34 +403,44 @@ class Archiver:
 
     def _read_note(self, command: str) -> list[str]:
         """The files that this command has archived, and of which the log may not say so yet."""
+        lines = self._note_lines()
+        return lines[1:] if lines and lines[0] in (_digest(command), command) else []
+
+    def _note_lines(self) -> list[str]:
         try:
-            lines = decode_note(read_file(self._env.disk, self._paths.archived), self._paths.archived)
+            return decode_note(read_file(self._env.disk, self._paths.archived), self._paths.archived)
         except (NeumannError, OSError):
             return []
-        return lines[1:] if lines[0] == command else []
+
+    def _write_note(self, lines: list[str]) -> None:
+        """Without disk space for the note, archiving continues: it frees space."""
+        with contextlib.suppress(NeumannError, OSError):
+            write_durable(self._env.disk, self._paths.archived, encode_note(lines))
+
+    def _hide_noted_command(self) -> None:
+        """Earlier releases noted the command itself, which may contain a password."""
+        lines = self._note_lines()
+        if lines and not lines[0].startswith(_DIGEST):
+            self._write_note([_digest(lines[0]), *lines[1:]])
 
     def _note(self, name: str) -> None:
-        """Note that a file is archived. Without room for the note, archiving goes on: it makes room."""
+        """Note that a file is archived."""
         command = self._log.settings().command
         noted, history = self._read_note(command), names.history_name(self._log.history().timeline)
-        if name in noted:
-            return
-        kept = [one for one in noted if one == history]
-        with contextlib.suppress(NeumannError, OSError):
-            write_durable(self._env.disk, self._paths.archived, encode_note([command, *kept, name]))
+        if name not in noted:
+            self._write_note([_digest(command), *(one for one in noted if one == history), name])
 
-    async def _failed(self, reason: str, name: str, said: str) -> None:
+    async def _failed(self, reason: str, name: str, said: str, private: str = "") -> None:
         """Count a failure, then wait: a second at first, then longer and longer, up to a minute. An
-        operator's request or a change of the settings ends the wait."""
+        operator's request or a change of the settings ends the wait. `private` is for the log only."""
         self.status.failures_in_a_row += 1
         self.status.failures[reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
-        self.status.last_error = f"{name}: {reason}: {said}"
+        before, self.status.last_error = self.status.last_error, f"{name}: {reason}: {said}"
         count = self.status.failures_in_a_row
-        if count & (count - 1) == 0:
-            _log.warning(
-                "archiving fails, and is tried again (failure %d): %s", count, self.status.last_error
-            )
+        if count & (count - 1) == 0 or before != self.status.last_error:
+            told = self.status.last_error.removesuffix(_SEE_LOG) + (f": {private}" if private else "")
+            _log.warning("archiving fails, and is tried again (failure %d): %s", count, told)
         over = self.status.failures_in_a_row - _QUICK_TRIES
         pause_s = _QUICK_RETRY_S if over < 0 else min(_RETRY_S_MAX, 2.0 ** (over + 1))
         settings = self._log.settings()

@@ -6,7 +6,6 @@ RPC or in process, and automatic protection. `create.py` does the copy.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
@@ -15,7 +14,7 @@ from neumann.backup import create
 from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
-from neumann.config import Config
+from neumann.config import Config, hide
 from neumann.env.doors import Clock, Openable
 from neumann.env.files import read_file
 from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
@@ -24,7 +23,6 @@ from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
 
-_SECRET = re.compile(r"(\w*(?:SECRET|PASSWORD|TOKEN|KEY)\w*=)\S+", re.IGNORECASE)
 _NAME_CHARS_MAX = 100
 
 
@@ -147,7 +145,7 @@ def _describe_cluster(repository: RepositoryFiles, info: Mapping[str, object], c
     repository.write_record(CLUSTER, "info", info)
     if config is not None:
         sections = {section: keys for section, keys in asdict(config).items() if section != "security"}
-        sections["wal"]["archive_command"] = _SECRET.sub(r"\1...", sections["wal"]["archive_command"])
+        sections["wal"]["archive_command"] = hide(sections["wal"]["archive_command"])
         repository.write_record(CLUSTER, "config", {"cluster_id": info["cluster_id"], **sections})
 
 

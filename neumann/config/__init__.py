@@ -19,6 +19,7 @@ from neumann.config.keys import (
     StoreConfig,
     WalConfig,
     check,
+    hide,
     is_loopback,
     split_address,
 )
@@ -52,6 +53,7 @@ __all__ = [
     "decode",
     "from_dict",
     "from_names",
+    "hide",
     "is_loopback",
     "load",
     "parse_duration",

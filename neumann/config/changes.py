@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import Field, fields, replace
 from typing import Any, NamedTuple
 
-from neumann.config.keys import Config, check
+from neumann.config.keys import Config, check, hide
 
 
 class Change(NamedTuple):
@@ -37,8 +37,11 @@ def changes(running: Config, given: Config) -> Changes:
         change = Change(f"[{section}] {key.name}", old, new)
         if key.name == "archive_command":
             change = change._replace(running=_typed_command(running), given=_typed_command(given))
+        differs = change.running != change.given
+        if key.metadata["secret"]:
+            change = change._replace(running=hide(change.running), given=hide(change.given))
         if key.metadata["reload"]:
-            taken += [change] if change.running != change.given else []
+            taken += [change] if differs else []
             sections[section] = replace(sections.get(section) or getattr(running, section), **{key.name: new})
         else:
             waiting.append(change)

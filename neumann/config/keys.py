@@ -44,14 +44,20 @@ def setting(
     most: float | None = None,
     choices: tuple[str, ...] = (),
     reload: bool = False,
+    secret: bool = False,
 ) -> Any:
     """One key. `size`: bytes, also as "64 MiB"; `duration`: seconds, also as "1d"; `reload`: a change takes
-    effect while the node runs, else at a restart."""
+    effect while the node runs, else at a restart; `secret`: the value is never shown or stored."""
     facts = {"text": text, "size": size, "duration": duration, "least": least, "most": most}
-    facts |= {"choices": choices, "reload": reload}
+    facts |= {"choices": choices, "reload": reload, "secret": secret}
     if isinstance(default, dict):
         return field(default_factory=dict, metadata=facts)
-    return field(default=default, metadata=facts)
+    return field(default=default, metadata=facts, repr=not secret)
+
+
+def hide(secret: object) -> str:
+    """The placeholder for the value of a secret setting; "" if it is not set."""
+    return "<hidden>" if secret else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +112,10 @@ class WalConfig:
     )
     retain_entries: int = setting(100_000, "newest entries that the log keeps for slow peers", least=0)
     archive_command: str = setting(
-        "", "shell command that archives a file; %p is its path, %f its name, %% a percent sign", reload=True
+        "",
+        "shell command that archives a file; %p is its path, %f its name, %% a percent sign; never displayed",
+        reload=True,
+        secret=True,
     )
     archive_timeout: float = setting(
         60.0,

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, fields
 from typing import Any, NamedTuple
 
-from neumann.config.keys import NODE_ID, Config, check, refusal, split_address
+from neumann.config.keys import NODE_ID, Config, check, hide, refusal, split_address
 from neumann.errors import BadInput, ConfigError
 
 _UNITS = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3}
@@ -279,7 +279,7 @@ def _convert(section: str, spec: Field[Any], given: _Given) -> object:
         if facts["choices"] and value not in facts["choices"]:
             raise ValueError("one of " + ", ".join(facts["choices"]))
     except ValueError as error:
-        message = f"must be {error}, not {given.value!r}"
+        message = f"must be {error}, not {hide(True) if facts['secret'] else repr(given.value)}"
         raise refusal(given.place, section, spec.name, message, "") from error
     return value
 

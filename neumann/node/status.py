@@ -11,6 +11,7 @@ from collections import Counter
 from typing import Any
 
 from neumann.archive.archiver import Archiver
+from neumann.config import hide
 from neumann.errors import DiskFull
 from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
@@ -217,7 +218,7 @@ def archive_status(replica: Replica, archiver: Archiver) -> dict[str, Any]:
         "on": archiving.on,
         "state": "off" if not archiving.on else "trouble" if trouble else "archiving",
         "trouble": trouble,
-        "command": replica.config.wal.archive_command,
+        "command": hide(replica.config.wal.archive_command),
         "through": archiving.through,
         "chain": end.chain if end is not None else None,
         "backlog_segments": lag.segments,

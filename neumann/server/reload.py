@@ -71,7 +71,7 @@ class Reload:
             settings.begin_log(found.config)
         for change in found.taken:
             if change.running == change.given:
-                log.info("%s: what %s holds has changed", change.key, change.given)
+                log.info("%s has changed: %s", change.key, change.given)
             else:
                 log.info("%s is %r now, and was %r", change.key, change.given, change.running)
         for change in found.waiting:

@@ -12,6 +12,7 @@ from neumann.env import Env
 from neumann.format import history as history_format
 from neumann.format.manifest import Archiving
 from neumann.format.names import Paths
+from neumann.format.node_files import encode_note
 from neumann.format.special import Break
 from tests.archive.archiving import HISTORY, HISTORY_NAME, Log, World
 
@@ -80,7 +81,7 @@ async def test_a_path_that_a_shell_would_split_is_one_word(tmp_path: Path, env: 
     assert len(list((tmp_path / "wal").iterdir())) == 2
 
 
-async def test_failures_are_counted_by_reason_and_repeated_without_skipping(world: World) -> None:
+async def test_failures_are_counted_by_reason_and_repeated_without_skipping(world, caplog):
     world.log.add(2)
     stop = world.root / "stop"
     stop.touch()
@@ -90,7 +91,8 @@ async def test_failures_are_counted_by_reason_and_repeated_without_skipping(worl
     async with world.leading():
         await world.until(lambda: world.archiver.status.failures["exit"] >= 5)
         assert world.log.proposed == [0] and world.archived() == []
-        assert world.archiver.status.last_error == f"{HISTORY_NAME}: exit: no room"
+        assert world.archiver.status.last_error.startswith(f"{HISTORY_NAME}: exit: exit status 3")
+        assert "no room" in caplog.text and "no room" not in world.archiver.status.last_error
         assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
         stop.unlink()
         await world.until(lambda: world.log.state.through == 20)
@@ -199,7 +201,19 @@ async def test_a_restart_runs_no_command_again_for_what_it_has_archived(world: W
     assert not world.archiver.status.failures
 
 
-async def test_another_file_in_the_place_of_a_segment_is_named(world: World) -> None:
+async def test_the_note_of_an_earlier_release_still_counts_and_loses_the_command(world, env):
+    world.log.add(1)
+    world.settings = Settings("PASSWORD=marker false %f", 20.0)
+    note = Path(Paths(str(world.root)).archived)
+    note.write_bytes(encode_note([world.settings.command, HISTORY_NAME, world.log.segments[0].name]))
+    world.archiver = Archiver(env, Paths(str(world.root)), world.log)
+    assert b"marker" not in note.read_bytes()
+    async with world.leading():
+        await world.until(lambda: world.log.state.through == 10)
+    assert not world.archiver.status.failures
+
+
+async def test_another_file_in_the_place_of_a_segment_is_named(world, caplog):
     """A copy that broke off stays there, and `test ! -f` never lets it be replaced."""
     world.log.add(1)
     half = world.archive / world.log.segments[0].name
@@ -207,7 +221,7 @@ async def test_another_file_in_the_place_of_a_segment_is_named(world: World) -> 
     world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
     async with world.leading():
         await world.until(lambda: world.archiver.status.failures["exit"] > 0)
-        assert f"{half} is there, and is another file" in world.archiver.status.last_error
+        assert "different file" in world.archiver.status.last_error and str(half) in caplog.text
         assert world.log.state.through == 0
         half.unlink()
         await world.until(lambda: world.log.state.through == 10)

@@ -65,7 +65,7 @@ async def test_a_destination_that_hangs(real: World) -> None:
     assert is_whole(real)
 
 
-async def test_a_destination_that_is_not_mounted(real: World) -> None:
+async def test_a_destination_that_is_not_mounted(real, caplog):
     """The mount point exists and is empty. Nothing may be written into it."""
     real.settings = wal_push(real)
     real.log.add()
@@ -77,7 +77,7 @@ async def test_a_destination_that_is_not_mounted(real: World) -> None:
         real.log.add()
         real.archiver.wake()
         await real.until(lambda: real.archiver.status.failures["exit"] >= 1)
-        assert "is it mounted?" in real.archiver.status.last_error
+        assert "is it mounted?" in caplog.text
         assert real.archived() == [] and real.log.state.through == through
         real.archive.rmdir()
         await real.until(lambda: real.archiver.status.failures["exit"] >= 2)
@@ -87,14 +87,14 @@ async def test_a_destination_that_is_not_mounted(real: World) -> None:
     assert is_whole(real)
 
 
-async def test_a_file_size_limit_is_a_full_destination(real: World) -> None:
+async def test_a_file_size_limit_is_a_full_destination(real, caplog):
     """RLIMIT_FSIZE ends a write in the middle of the file, as a full disk does."""
     real.settings = wal_push(real, before="ulimit -f 8; ")
     assert isinstance(real.log, RealLog)
     real.log.add(1, value_bytes=100_000)
     async with real.leading():
         await real.until(lambda: real.archiver.status.failures["exit"] >= 1)
-        assert "make room there" in real.archiver.status.last_error
+        assert "make room there" in caplog.text
         assert real.archived() == real.names()[:1]
         real.settings = wal_push(real)
         real.archiver.wake()
@@ -113,7 +113,7 @@ def small(real: World) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("command", ["wal-push", "cp"])
-async def test_a_full_file_system(real: World, small: Path, command: str) -> None:
+async def test_a_full_file_system(real, small, command, caplog):
     """Only whole files count as archived. Once there is room, archiving continues by itself."""
     if command == "wal-push":
         real.settings = wal_push(real)
@@ -124,7 +124,7 @@ async def test_a_full_file_system(real: World, small: Path, command: str) -> Non
     async with real.leading():
         await real.until(lambda: real.archiver.status.failures["exit"] >= 2)
         assert real.log.state.through == 0
-        assert "No space left on device" in real.archiver.status.last_error
+        assert "No space left on device" in caplog.text
         ballast.unlink()
         await real.until(lambda: real.log.state.through > 0)
     assert is_whole(real)

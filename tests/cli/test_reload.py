@@ -49,7 +49,7 @@ def test_the_archive_goes_on_at_another_place(ask: Admin, server: Server, tmp_pa
     assert ask("put", "t", "k", "1").code == 0
     until(lambda: bool(list(tmp_path.glob("*.wal"))))
     status = ask("cluster-status", "--format", "json").json
-    assert status["archive"]["command"] == f"cp %p {tmp_path}/%f"
+    assert status["archive"]["command"] == "<hidden>"
 
 
 def test_a_repaired_archive_command_is_tried_at_once(ask: Admin, server: Server) -> None:

@@ -84,7 +84,7 @@ async def test_archive_check_of_a_failing_archive_says_why(tmp_path: Path) -> No
     command = "echo no room in the vault >&2; exit 3; : %p"
     async with one_node(config_of(tmp_path, **settings(tmp_path, command))) as node:
         await until(lambda: archiving(node)[0], "archiving is on")
-        with pytest.raises(OutcomeUnknown, match="no room in the vault"):
+        with pytest.raises(OutcomeUnknown, match="exit status 3"):
             await node.archive_check(0.5)
 
 

@@ -1,0 +1,73 @@
+"""A marker in every secret setting, and a search for it in all that a node shows or writes."""
+
+from __future__ import annotations
+
+import urllib.error
+import urllib.request
+from dataclasses import fields
+
+from neumann.config import Config
+from neumann.server.admin import HANDLERS
+from neumann.server.routes import routes_of
+from tests.cli.conftest import Server
+
+MARKER = "planted-xyzzy"
+
+
+def test_the_marker_covers_every_secret_setting():
+    keys = (key for section in fields(Config) for key in fields(section.default_factory))
+    assert [key.name for key in keys if key.metadata["secret"]] == ["archive_command"]
+
+
+def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
+    """Bug: archive_command was in the status, the reload's log line, raft/archived and every backup."""
+    server, token = Server(tmp_path / "node"), tmp_path / "token"
+    token.write_text(f"{MARKER}-token")
+    assert admin("cert-create", "--dir", tmp_path, "n1=127.0.0.1").code == 0
+    key = (tmp_path / "n1.key").read_text().splitlines()[1]
+    server.config.write_text(
+        server.config.read_text().replace("cp %p", f"true https://user:{MARKER}-1@host; cp %p")
+        + f'[security]\ntoken_file = "{token}"\ntls = "accept"\ntls_ca_file = "{tmp_path}/ca.pem"\n'
+        + f'tls_cert_file = "{tmp_path}/n1.pem"\ntls_key_file = "{tmp_path}/n1.key"\n'
+    )
+    shown = []
+
+    def run(*words, code=0):
+        ended = admin(*words, "--config", server.config)
+        assert ended.code == code, ended
+        shown.extend(ended[1:])
+
+    def get(path, bearer):
+        request = urllib.request.Request(server.url + path, headers={"Authorization": f"Bearer {bearer}"})
+        try:
+            shown.append(urllib.request.urlopen(request, timeout=20).read().decode())
+        except urllib.error.HTTPError as error:
+            shown.append(error.read().decode())
+
+    server.start("--bootstrap")
+    try:
+        run("put", "t", "k", "1")
+        (tmp_path / "repo").mkdir()
+        run("backup-create", "--repo", tmp_path / "repo")
+        run("archive-flush")
+        failing = f"echo {MARKER}-2 | sed s/planted-// >&2; false %p; exit 3; cp %p"
+        server.config.write_text(server.config.read_text().replace("cp %p", failing))
+        run("reload", "--format", "json")
+        run("put", "t", "k", "2")
+        run("archive-flush", "--timeout", "2", code=8)
+        for route in routes_of(*HANDLERS):
+            if route.method == "GET" and not route.placeholders:
+                get(route.path, token.read_text())
+        get("/kv", f"{MARKER}-mistyped")
+    finally:
+        assert server.stop() == 0
+    server.config.write_text(server.config.read_text().replace('"true', '["true').replace('/%f"', '/%f"]'))
+    shown.extend(admin("config-check", server.config)[1:])
+    assert "must be text" in shown[-1]
+
+    assert not [text for text in shown if "xyzzy" in text or key in text]
+    assert "xyzzy-2" in server.log.read_text(), "the command's stderr goes to the log"
+    written = [server.log, *server.data_dir.rglob("*"), *(tmp_path / "repo").rglob("*")]
+    contents = {path: path.read_bytes() for path in written if path.is_file()}
+    assert server.data_dir / "raft/archived" in contents
+    assert not [path for path, data in contents.items() if MARKER.encode() in data or key.encode() in data]
