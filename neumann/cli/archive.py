@@ -30,13 +30,12 @@ from neumann.errors import NeumannError, WrongHistory
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.recovery import search as search_engine
-from neumann.recovery.catalog import Catalog, exit_code_of, restore_points
+from neumann.recovery.catalog import Catalog, exit_code_of
 from neumann.recovery.coverage import Archived, recoverable
-from neumann.recovery.path import Survey, Window, survey
+from neumann.recovery.path import Survey, survey
 from neumann.recovery.search import Query, search
+from neumann.recovery.summary import survey_facts, window_facts
 from neumann.recovery.targets import parse_time
-from neumann.recovery.timelines import has_writes, left_out_since
-from neumann.recovery.wrong_time import wrong_times
 
 # --- reading an archive --------------------------------------------------------------------------
 
@@ -106,102 +105,6 @@ def compare(
     except NeumannError as error:
         return [error]
     return []
-
-
-def window_facts(window: Window) -> dict[str, Any]:
-    """A window for JSON."""
-    return {
-        "timeline": window.timeline,
-        "first_index": window.first_index,
-        "last_index": window.last_index,
-        "first_time": time_text(window.first_time_ns) if window.first_time_ns else None,
-        "last_time": time_text(window.last_time_ns) if window.last_time_ns else None,
-    }
-
-
-def survey_facts(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
-    catalog = found.catalog
-    points = restore_points(catalog, catalog.files)
-    return {
-        "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
-        "lines": [_line_facts(found, number) for number in range(len(found.lines))],
-        "windows": [
-            window_facts(window) | {"timeline": timeline}
-            for timeline, windows in found.recoverable.items()
-            for window in windows
-        ],
-        "log": [
-            {
-                "timeline": str(run.timeline),
-                "first_index": run.first_index,
-                "last_index": run.last_index,
-                "first_time": time_text(run.first_time_ns),
-                "last_time": time_text(run.last_time_ns),
-                "files": run.files,
-                "bytes": run.bytes,
-            }
-            for run in found.check.ranges
-        ],
-        "restore_points": [
-            {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
-            for head, name, index, time_ns in points
-        ],
-        "wrong_times": [
-            {
-                "timeline": str(history.timeline),
-                "first_index": stretch.marks[0].index,
-                "last_index": stretch.marks[-1].index,
-                "first_time": time_text(stretch.marks[0].time_ns),
-                "last_time": None if stretch.marks[-1].is_wrong else time_text(stretch.marks[-1].time_ns),
-                "error_seconds": round(stretch.error_s, 3),
-            }
-            for history in catalog.histories.values()
-            for stretch in wrong_times(catalog, history)
-        ],
-        "tails": [
-            {
-                "path": head.path,
-                "first_index": head.first_index,
-                "last_index": catalog.scan(head, bodies=False).last.index,
-            }
-            for head in catalog.files
-            if catalog.is_partial(head)
-        ],
-        "wrong": [str(error) for error in wrong],
-        "notes": found.notes,
-        "unknown_files": catalog.unknown,
-    }
-
-
-def _line_facts(found: Survey, number: int) -> dict[str, Any]:
-    """One line of history: where it came from, how far it goes, and whether it lives."""
-    line = found.lines[number]
-    made = line.history.records[-1]
-    runs = [run for run in found.check.ranges if run.timeline == line.timeline]
-    since_ns = left_out_since(found.catalog, found.latest, line) if found.latest else None
-    return {
-        "timeline": str(line.timeline),
-        "made": time_text(made.time_ns),
-        "restored_to": time_text(made.fork_time_ns) if made.parent else None,
-        "last_time": time_text(max(run.last_time_ns for run in runs)) if runs else None,
-        "writes": sum(run.entries for run in runs),
-        "state": _state(found, number),
-        "left_out_since": time_text(since_ns) if since_ns is not None else None,
-        "parent": str(made.parent) if made.parent else None,
-    }
-
-
-def _state(found: Survey, number: int) -> str:
-    line = found.lines[number]
-    if line.ended_ns is not None:
-        return "ended"
-    if line.history == found.latest:
-        return "lives"
-    is_left = any(
-        not has_writes(found.catalog, line.timeline, after_ns=later.made_ns)
-        for later in found.lines[number + 1 :]
-    )
-    return "left" if is_left else "may live"
 
 
 def survey_text(found: Survey, body: dict[str, Any]) -> str:

@@ -113,9 +113,9 @@ def _look_into_repo(call: Call, status: dict[str, Any]) -> None:
 
 
 def _read_repo(call: Call, status: dict[str, Any]) -> dict[str, Any]:
-    from neumann.cli.archive import window_facts
     from neumann.cli.directories import ArchiveOptions, archived_in, find_source, places
     from neumann.recovery.coverage import recoverable
+    from neumann.recovery.summary import window_facts
 
     try:
         with places() as files:
