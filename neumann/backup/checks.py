@@ -1,27 +1,33 @@
-"""What was verified and restored, and when: a record in the repository for each check of a backup.
+"""The history of verifications and drills: one record in the repository for each check of a backup.
 
-`backup-verify` and `drill` write them. `backup-list` shows the last ones, and `expire` counts the age of
-backups from the newest verified one. A check that failed is recorded too: then the backup counts as damaged
-until a later check of it succeeds.
+`backup-verify` and `drill` write the records, `backup-list` shows the latest ones, and `expire` measures ages
+from the newest verified backup. After a failed check, a backup is unverified until a later check succeeds. A
+corrupt record counts as a failed check.
 """
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from neumann.backup.repository import CHECK, RepositoryFiles
-from neumann.errors import Corrupt
+from neumann.errors import BadInput
 from neumann.format.times import time_text
+from neumann.recovery.targets import parse_time
 
 READ, RESTORE, DRILL = "read", "restore", "drill"
 """READ: every byte was read. RESTORE: the backup was also restored and compared. DRILL: so was the log."""
 
+_NAME = re.compile(r"(.+Z)-(\d+-\d+)")
+_NAME_PRECISION_NS = 1_000_000
+
 
 class Check(NamedTuple):
-    """One check, which ended at `ended_ns`. `error` is one line, "" if all was good.
+    """One check of the backup with the id `backup`. `error` is one line, or "" if the check passed.
 
-    `timeline`, `index` and `time_ns` name the state that was read or restored. `rto_s` is how long the
-    restore took, `rpo_s` how much of the newest writes it lacked, in seconds; None if that was not measured.
+    `timeline`, `index` and `time_ns` identify the state that was read or restored. `rto_s` is the duration of
+    the restore and `rpo_s` the age of the restored state, in seconds, or None if they were not measured.
+    Older releases reject a record with any other field.
     """
 
     backup: str
@@ -36,19 +42,35 @@ class Check(NamedTuple):
 
 
 def write_check(repository: RepositoryFiles, check: Check) -> None:
-    """Record it."""
+    """Record a check."""
     repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
 
 
 def read_checks(repository: RepositoryFiles) -> list[Check]:
-    """All of them, the newest first."""
-    try:
-        found = [Check(**record) for record in repository.read_records(CHECK).values()]
-    except TypeError as error:
-        raise Corrupt(f"{repository.location}: a record of a check has other fields: {error}") from error
-    return sorted(found, key=lambda check: check.ended_ns, reverse=True)
+    """All checks, newest first."""
+    good, corrupt = repository.records(CHECK)
+    checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
+    checks += [_failed(name, error.message) for name, error in corrupt.items()]
+    return sorted(checks, key=lambda check: check.ended_ns, reverse=True)
+
+
+def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:
+    """Remove the records of backups that were deleted."""
+    for name in repository.record_names(CHECK):
+        if (parsed := _NAME.fullmatch(name)) and parsed[2] in backup_ids:
+            repository.remove_record(CHECK, name)
 
 
 def verified(checks: list[Check]) -> dict[str, bool]:
-    """Whether the last check of each backup was good. Without a check a backup is not in it."""
+    """Whether the last check of each backup passed, by id. A backup that was never checked is absent."""
     return {check.backup: not check.error for check in reversed(checks)}
+
+
+def _failed(name: str, error: str) -> Check:
+    """The check that a corrupt record stands for. Its name still gives the backup and the time."""
+    parsed = _NAME.fullmatch(name)
+    try:
+        ended_ns = parse_time(parsed[1]) + _NAME_PRECISION_NS - 1 if parsed else 0
+    except BadInput:
+        ended_ns = 0
+    return Check(parsed[2] if parsed else "", READ, ended_ns, error, "", 0, 0)

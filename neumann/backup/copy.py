@@ -1,43 +1,55 @@
-"""Copies a repository to a second place, such as one at another site. Only what is missing there is moved.
+"""Copies a repository to a second location, transferring only what is missing there.
 
-Everything is checked on its way, as if it came from a node: the log by `archive/push.py`, each backup by
-`create.py`, with its manifest last. So a kill at any moment, a second copy at the same time and a repetition
-do no harm. Nothing is deleted there: `expire` does that in each place.
+Afterwards the target can restore everything that the source could when the copy started. That includes the
+partial segments at the end of each timeline, which stay partial forever if the cluster was lost.
 
-The log is copied up to its last sealed segment. The source keeps a record of when it was copied, and where.
+Everything is verified in transit: the log by `archive/push.py`, and each backup by `create.py`, which writes
+the manifest last. A copy can therefore be killed, repeated, or run concurrently with another. It deletes
+neither backups nor log at the target: `expire` runs separately in each repository.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from neumann.archive.push import push
 from neumann.backup import create, inventory
-from neumann.backup.checks import READ, Check, write_check
+from neumann.backup.checks import READ, Check, read_checks, write_check
 from neumann.backup.extent import note_log
-from neumann.backup.repository import BACKUP, COPY, PIN, Backup, RepositoryFiles
+from neumann.backup.manage import write_pin
+from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
 from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file, size_of
-from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound
+from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.checksum import digest
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.snapshot.publish import table_path
+from neumann.snapshot.segment_file import whole_frames
 
 
-class Copied(NamedTuple):
-    """What was brought, by name. `newest` is the newest backup that is there now, "" for none.
+class CopyResult(NamedTuple):
+    """What a copy transferred to `location`: backups by id, and log files by name.
 
-    `wrong` has an error for each file that was not copied, because it is damaged.
+    `newest_backup` is the id of the newest backup that both repositories now have, or "". `problems` has an
+    error for each backup or log file that is corrupt or incomplete at the source, and was not copied.
     """
 
-    log: list[str]
-    backups: list[str]
+    location: str
+    backups: tuple[str, ...]
+    log_files: tuple[str, ...]
     moved_bytes: int
-    newest: str
-    wrong: list[NeumannError]
+    newest_backup: str
+    problems: tuple[NeumannError, ...]
+
+    @property
+    def ok(self) -> bool:
+        """Whether everything was copied."""
+        return not self.problems
 
 
 def copy(
@@ -45,51 +57,74 @@ def copy(
     target: RepositoryFiles,
     clock: Callable[[], int],
     progress: Progress | None = None,
-) -> Copied:
-    """Copy what the target lacks. WrongHistory if it is another cluster's."""
+) -> CopyResult:
+    """Copy what the target lacks. Raises WrongHistory if the target belongs to another cluster.
+
+    `progress` counts backups and log files.
+    """
     if source.location == target.location:
-        raise BadInput(f"{source.location} is the place to copy from", remedy="name another place")
+        raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
     backups = source.backups()
-    there = {backup.id for backup in target.backups() if backup.is_complete}
-    missing = [backup for backup in reversed(backups) if backup.id not in there]
-    log = _missing_log(source, target)
-    if not backups and not source.files.list(f"{source.location}/{names.WAL}"):
-        raise NotFound(f"{source.location} has no backup and no log", remedy="is it the right place?")
-    moved_bytes, copied, wrong = 0, set[str](), list[NeumannError]()
-    work: list[Backup | str] = [*missing, *log]
-    for number, one in enumerate(work):
-        name = one.id if isinstance(one, Backup) else one
+    # Read the parts before listing the segments: the archiver removes a part once its segment is there.
+    parts = {name: source.read(f"{names.WAL}/{name}") for name in _log(source) if names.parse_part(name)}
+    listed = _log(source)
+    if not backups and not listed:
+        raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
+    present = {backup.id for backup in target.backups(with_records=False) if backup.is_complete}
+    present &= {check.backup for check in read_checks(target)}  # a killed copy has not written its check
+    skipped = present | inventory.unfinished(source, backups)
+    missing = {backup.id: backup for backup in reversed(backups) if backup.id not in skipped}
+    work = {name: partial(_copy_backup, source, target, one, clock) for name, one in missing.items()}
+    work |= {name: partial(_copy_log, source, target, name) for name in _missing_log(source, target, listed)}
+    work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
+    moved: dict[str, int] = {}
+    problems: list[NeumannError] = []
+    for done, (name, transfer) in enumerate(work.items(), 1):
         try:
-            if isinstance(one, Backup):
-                moved_bytes += _copy_backup(source, target, one, clock())
-            else:
-                begins = names.parse_history(one) is not None
-                path = f"{source.location}/{names.WAL}/{one}"
-                moved_bytes += push(source.files, path, target.folder(names.WAL), create=begins).bytes
-            copied.add(name)
+            if (size := transfer()) is not None:
+                moved[name] = size
         except (Corrupt, FormatTooNew) as error:
-            wrong.append(error)
+            problems.append(error)
         except (FileNotFoundError, NotFound) as error:
-            what = "a table of the backup" if isinstance(one, Backup) else "the segment"
-            wrong.append(NotFound(f"{what} {name} is missing in {source.location}: {error}"))
+            if not _has_expired(source, name):
+                problems.append(Corrupt(f"{name} is incomplete in {source.location}: {error}"))
         if progress is not None:
-            progress(number + 1, len(work))
-    _copy_pins(source, target, there | copied)
-    if log and not wrong:
+            progress(done, len(work))
+    present |= moved.keys() & missing.keys()
+    _copy_records(source, target, present)
+    log_files = tuple(name for name in moved if name not in missing)
+    if log_files and not problems:
+        _remove_sealed_parts(target, parts, log_files)
         note_log(target)
-    newest = next((backup.id for backup in backups if backup.id in there | copied), "")
-    body = {"place": target.location, "time": time_text(clock(), 3), "backup": newest, "wrong": len(wrong)}
-    source.write_record(COPY, digest(target.location.encode()).hex()[:16], body)
-    brought = [backup.id for backup in missing if backup.id in copied]
-    return Copied([name for name in log if name in copied], brought, moved_bytes, newest, wrong)
+    newest = next((backup.id for backup in backups if backup.id in present), "")
+    record = {
+        "place": target.location,
+        "time": time_text(clock(), 3),
+        "backup": newest,
+        "wrong": len(problems),
+    }
+    source.write_record(COPY, digest(target.location.encode()).hex()[:16], record)
+    copied = tuple(name for name in missing if name in moved)
+    return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
 
 
-def _missing_log(source: RepositoryFiles, target: RepositoryFiles) -> list[str]:
-    """Histories and segments that the target lacks, or has in another size; the histories first. Also those
-    of which a killed copy left something: another push removes that."""
+def _has_expired(source: RepositoryFiles, name: str) -> bool:
+    """Whether a backup or log file that disappeared during the copy was marked for deletion."""
+    return not source.marked().paths.isdisjoint([f"{names.SNAPSHOTS}/{name}", f"{names.WAL}/{name}"])
+
+
+# --- the log -------------------------------------------------------------------------------------
+
+
+def _log(repository: RepositoryFiles) -> list[str]:
+    return repository.files.list(f"{repository.location}/{names.WAL}")
+
+
+def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:
+    """History files and then segments that the target lacks or has in another size. Also those of which a
+    killed copy left a temporary file, which the next push removes."""
     here, there = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
-    listed = source.files.list(here)
-    known = set(target.files.list(there))
+    known = set(_log(target))
     left = [name.removesuffix(names.TEMPORARY) for name in known if name.endswith(names.TEMPORARY)]
     known -= {name.rpartition(".")[0] for name in left}
     histories = [name for name in listed if names.parse_history(name) is not None]
@@ -102,29 +137,82 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles) -> list[str]:
     ]
 
 
-def _copy_pins(source: RepositoryFiles, target: RepositoryFiles, backups: set[str]) -> None:
-    """Pin these backups there for at least as long as here."""
-    there = inventory.read_pins(target)
-    for name, until_ns in inventory.read_pins(source).items():
-        if name in backups and until_ns > there.get(name, 0) and (pin := source.read_record(PIN, name)):
-            target.write_record(PIN, name, pin)
+def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
+    return push(source.files, path, target.folder(names.WAL), create=is_history).bytes
 
 
-def _copy_backup(source: RepositoryFiles, target: RepositoryFiles, backup: Backup, now_ns: int) -> int:
-    """Returns the number of bytes that were moved. The target counts the backup as verified."""
-    path = backup.published.path
+def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data: bytes) -> int | None:
+    """Copy the intact frames of a partial segment. None if the target has them already."""
+    path = f"{names.WAL}/{name}"
+    if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
+        return None
+    data = data[: whole_frames(data, f"{source.location}/{path}").bytes]
+    old = target.read(path) or b""
+    if old.startswith(data):
+        return None
+    if not data.startswith(old):
+        raise RefusedByState(
+            f"{target.location}/{path} differs from the file in {source.location}",
+            remedy="if no other cluster writes there, move that file away and copy again",
+        )
+    target.write(path, data)
+    return len(data)
+
+
+def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
+    """Remove the parts from earlier copies that a whole segment has replaced."""
+    if not any(map(names.parse_segment, copied)):
+        return
+    listed = _log(target)
+    stale = {name for name in listed if names.parse_part(name)} - set(current)
+    segments = sorted(filter(None, map(names.parse_segment, listed)))
+    ends: dict[str, int] = {}
+    for name in stale:
+        part = names.parse_part(name)
+        assert part is not None
+        before = [one for one in segments if one[0] == part[0] and one[1] <= part[1]]
+        if not before:
+            continue
+        path = f"{names.WAL}/{names.segment_name(*before[-1])}"
+        if path not in ends:
+            ends[path] = whole_frames(target.read(path) or b"", f"{target.location}/{path}").last.index
+        if part[1] <= ends[path]:
+            target.remove(f"{names.WAL}/{name}")
+
+
+# --- backups -------------------------------------------------------------------------------------
+
+
+def _copy_backup(
+    source: RepositoryFiles, target: RepositoryFiles, backup: Backup, clock: Callable[[], int]
+) -> int | None:
+    """Return the number of bytes moved. Every byte is checked, so the target records the backup as
+    verified."""
+    path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
     made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns)
-    if record := source.read_record(BACKUP, backup.id):
-        target.write_record(BACKUP, backup.id, record)
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
-    state_ns = inventory.state_ns(backup)
-    write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, state_ns))
+    write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
     return made.moved_bytes
 
 
+def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: set[str]) -> None:
+    """Copy the names and row counts of these backups, and pin them for at least as long as the source
+    does."""
+    for kind in (BACKUP, CLUSTER):
+        there = target.records(kind).good
+        for name, record in source.records(kind).good.items():
+            if (kind == CLUSTER or name in backup_ids) and there.get(name) != record:
+                target.write_record(kind, name, record)
+    pins = inventory.read_pins(target)
+    for name, until_ns in inventory.read_pins(source).items():
+        if name in backup_ids and until_ns > pins.get(name, 0):
+            write_pin(target, name, until_ns)
+
+
 class _Tables:
-    """The tables of a backup by their names, wherever they are in its repository."""
+    """Opens the table files of a backup by name, wherever its repository stores them."""
 
     def __init__(self, repository: RepositoryFiles, directory: str) -> None:
         self._files = repository.files

@@ -12,7 +12,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from neumann.backup.repository import BEGUN, CONDEMNED, RepositoryFiles
+from neumann.backup.repository import BEGUN, RepositoryFiles
 from neumann.backup.tables import copy_table
 from neumann.env.doors import Files, Openable
 from neumann.errors import Corrupt, WrongHistory
@@ -57,9 +57,6 @@ def create(
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.bring_condemned()
     repository.remove_record(BEGUN, begun)
-    for name, record in repository.read_records(CONDEMNED).items():
-        if now_ns - record["condemned_ns"] >= _DAY_NS:  # nobody deletes by it any more
-            repository.remove_record(CONDEMNED, name)
     return Copied(manifest, work.moved, work.size)
 
 
@@ -84,7 +81,7 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
     """Remove what killed writers left more than a day ago; return the paths. Tables in `tables/` are left to
     `expire`."""
     removed = []
-    for name, record in repository.read_records(BEGUN).items():
+    for name, record in repository.records(BEGUN).good.items():
         if now_ns - record["begun_ns"] < _DAY_NS:
             continue
         folder = f"{names.SNAPSHOTS}/{name.rpartition('.')[0]}"
@@ -120,7 +117,9 @@ class _Work:
     def bring_tables(self) -> None:
         """Link or copy every table to where this backup has it."""
         repository, root = self._repository, self._repository.location
-        there = _find(repository, self._manifest.tables, self._condemned())
+        marked = repository.marked()
+        may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
+        there = _find(repository, self._manifest.tables, marked.paths) if may_reuse else {}
         missing = [ref for ref in self._manifest.tables if ref not in there]
         self._expected = sum(self._size(ref) for ref in missing)
         self.size = self._expected + sum(
@@ -129,7 +128,7 @@ class _Work:
         for ref, path in there.items():
             self._link(ref, path)
         for ref in missing:
-            self._copy(ref, names.TABLES if repository.is_store else self.directory)
+            self._copy(ref, names.TABLES if repository.is_store and may_reuse else self.directory)
 
     def bring_condemned(self) -> None:
         """The manifest is visible, so from now on nobody condemns its tables. Those in `tables/` that were
@@ -138,16 +137,13 @@ class _Work:
         own = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
         if all(names.table_name(ref.digest) in own for ref in self._manifest.tables):
             return
-        condemned = self._condemned()
+        marked = repository.marked()
         pool = frozenset(repository.files.list(f"{repository.location}/{names.TABLES}"))
         for ref in self._manifest.tables:
             name = names.table_name(ref.digest)
-            if name not in own and (name not in pool or f"{names.TABLES}/{name}" in condemned):
+            is_safe = name in pool and marked.is_certain and f"{names.TABLES}/{name}" not in marked.paths
+            if name not in own and not is_safe:
                 self._copy(ref, self.directory)
-
-    def _condemned(self) -> frozenset[str]:
-        records = self._repository.read_records(CONDEMNED).values()
-        return frozenset(path for record in records for path in record["files"])
 
     def _link(self, ref: TableRef, path: str) -> None:
         """Give a table of an earlier backup a name in this one."""

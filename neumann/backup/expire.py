@@ -1,14 +1,14 @@
-"""Deletes from a repository what the policy does not keep. In two steps, an hour apart.
+"""Deletes from a repository what the retention policy does not keep, in two runs at least an hour apart.
 
-The first run writes a record `condemned` with the paths that are to go. A run that is at least an hour later
-deletes them, if the policy still says so: whoever sees a mistake in time pins the backup. No process waits.
+The first run marks files for deletion in a `condemned` record. A later run deletes them if the policy still
+agrees, so an operator who notices a mistake in time can pin a backup.
 
-A table in `tables/` may be wanted by a backup that is just being made. So whatever is deleted stands in a
-record that was written before, and all manifests are listed again after that. `create.py` has the other side
-of this. A record stays for a day, because another `expire` may still delete by it.
+A backup in progress may reuse a table file in `tables/`. Therefore every deletion is preceded by a fresh
+`condemned` record and another listing of all manifests; `create.py` has the other half of this protocol. A
+record is kept for at least a day, because a concurrent run may still rely on it, and is removed only by a run
+that has acted on it, so the interval between runs does not matter.
 
-Kill this at any point and run it again, or run two at once: files that are gone are gone, and the rest is as
-it was.
+A run can be killed at any point and repeated, and two can run concurrently.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from neumann.backup import inventory, policy
+from neumann.backup.checks import remove_checks
 from neumann.backup.extent import forget_log
 from neumann.backup.inventory import Inventory
+from neumann.backup.known_log import remember_log
 from neumann.backup.policy import DAY_NS, Keep, Plan
-from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, PIN, RepositoryFiles
+from neumann.backup.repository import BEGUN, CONDEMNED, PIN, RepositoryFiles
 from neumann.errors import Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
@@ -30,93 +32,128 @@ WAIT_NS = 3600 * NS_PER_S
 
 
 class Expiry(NamedTuple):
-    """What a run does, as paths in the repository.
+    """What a run of `expire` did, or would do if it is not `confirmed`. Paths are relative to the repository.
 
-    deletes       what was condemned an hour ago, or earlier
-    condemns      what goes, and is not condemned yet
-    waits         what was condemned less than an hour ago
-    old_records   records of condemned files that nobody needs any more
+    deleted    marked at least an hour ago, and deleted by this run
+    marked     marked for deletion by this run
+    waiting    marked less than an hour ago
+    held       the reason why nothing may be deleted, or ""
+    since_ns   retention keeps every point in time from this one on; 0 if it keeps everything
     """
 
+    confirmed: bool
+    deleted: tuple[str, ...]
+    marked: tuple[str, ...]
+    waiting: tuple[str, ...]
+    held: str
+    since_ns: int
+
+
+class Prepared(NamedTuple):
+    """A run that has changed nothing yet. `old_records` names the `condemned` records that it removes."""
+
     plan: Plan
-    deletes: tuple[str, ...]
-    condemns: tuple[str, ...]
-    waits: tuple[str, ...]
-    old_records: tuple[str, ...]
+    expiry: Expiry
+    old_records: tuple[str, ...] = ()
 
 
-def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: int) -> Expiry:
-    """What `carry_out` would do now. Changes nothing."""
+def expire(
+    repository: RepositoryFiles,
+    keep: Keep,
+    clock: Callable[[], int],
+    *,
+    confirm: bool,
+    running: str = "",
+    progress: Progress | None = None,
+) -> Expiry:
+    """Apply the retention policy, or without `confirm` report what that would do.
+
+    `running` is the timeline of the running cluster, if it is known. `progress` counts deleted files.
+    """
+    prepared = prepare(repository, inventory.take(repository, running), keep, clock())
+    if not confirm:
+        return prepared.expiry
+    deleted = _carry_out(repository, prepared, keep, clock, running, progress)
+    remember_log(repository)
+    return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
+
+
+def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: int) -> Prepared:
+    """Work out what a run would do now."""
     plan = policy.plan(found.facts, keep)
+    since_ns = max(0, plan.since_ns)
+    if found.facts.suspended:
+        return Prepared(plan, Expiry(False, (), (), (), plan.held, since_ns))
     due: set[str] = set()
-    condemned: set[str] = set()
+    marked: set[str] = set()
     old = []
-    for name, record in repository.read_records(CONDEMNED).items():
+    for name, record in repository.records(CONDEMNED).good.items():
         age_ns = now_ns - record["condemned_ns"]
-        if age_ns >= 0:  # after a clock was set back, the hour begins anew
-            condemned |= set(record["files"])
+        if age_ns >= 0:  # if the clock was set back, the hour starts again
+            marked |= set(record["files"])
         if age_ns >= WAIT_NS:
             due |= set(record["files"])
-        if not 0 <= age_ns < DAY_NS:
+        if not 0 <= age_ns < DAY_NS and not (
+            record.get("corrupt") and _any_exists(repository, record["files"])
+        ):
             old.append(name)
     deletes = _deletes(repository, found, plan, due, now_ns)
     going = [*plan.going, *_unneeded_tables(repository, found, set(plan.going), now_ns)]
     deleted = set(deletes)
-    left = [path for path in going if path not in deleted]
-    return Expiry(
-        plan,
-        tuple(deletes),
-        tuple(path for path in left if path not in condemned),
-        tuple(path for path in left if path in condemned),
-        tuple(old),
-    )
+    new = tuple(path for path in going if path not in deleted and path not in marked)
+    waiting = tuple(path for path in going if path not in deleted and path in marked)
+    return Prepared(plan, Expiry(False, tuple(deletes), new, waiting, plan.held, since_ns), tuple(old))
 
 
-def carry_out(
+def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt: bool = False) -> None:
+    """Mark files for deletion, so that no new backup reuses them. Table files that are `corrupt` stay marked
+    for as long as they exist."""
+    record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": paths, "corrupt": corrupt}
+    repository.write_record(CONDEMNED, f"{repository.token.hex()}-{now_ns}", record)
+
+
+def _carry_out(
     repository: RepositoryFiles,
-    expiry: Expiry,
+    prepared: Prepared,
     keep: Keep,
     clock: Callable[[], int],
-    running: str = "",
-    progress: Progress | None = None,
+    running: str,
+    progress: Progress | None,
 ) -> list[str]:
-    """Do it, and return the paths that were deleted: those of `expiry`, except what is needed since then."""
-    begun_ns = clock()
-    files = [*expiry.condemns, *expiry.deletes]
-    if files:
-        record = {"condemned": time_text(begun_ns), "condemned_ns": begun_ns, "files": files}
-        repository.write_record(CONDEMNED, repository.token.hex(), record)
-    deleted = []
-    if expiry.deletes:
+    """Return the deleted paths: the prepared ones, except those that have become needed since."""
+    begun_ns, expiry = clock(), prepared.expiry
+    if expiry.marked or expiry.deleted:
+        mark(repository, [*expiry.marked, *expiry.deleted], begun_ns)
+    going: list[str] = []
+    if expiry.deleted:
         again = inventory.take(repository, running)
-        plan = policy.plan(again.facts, keep)
-        going = _deletes(repository, again, plan, set(expiry.deletes), begun_ns)
+        going = _deletes(repository, again, policy.plan(again.facts, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
         forget_log(repository, {path.removeprefix(f"{names.WAL}/") for path in going})
-        for path in going:
+        for done, path in enumerate(going, 1):
             if not 0 <= clock() - begun_ns < WAIT_NS:
-                raise Unavailable("this took more than an hour, so it stopped", remedy="run expire again")
+                raise Unavailable("expiry stopped after running for an hour", remedy="run expire again")
             if path in backups:
                 repository.remove_backup(backups[path])
                 repository.remove_record(PIN, backups[path].id)
             else:
                 repository.remove(path)
-            deleted.append(path)
             if progress is not None:
-                progress(len(deleted), len(going))
-        gone = {backup.id for path, backup in backups.items() if path in going}
-        for name, check in repository.read_records(CHECK).items():
-            if check["backup"] in gone:
-                repository.remove_record(CHECK, name)
-    for name in expiry.old_records:
+                progress(done, len(going))
+        remove_checks(repository, {backups[path].id for path in going if path in backups})
+    for name in prepared.old_records:
         repository.remove_record(CONDEMNED, name)
-    return deleted
+    return going
+
+
+def _any_exists(repository: RepositoryFiles, paths: list[str]) -> bool:
+    return any(repository.files.exists(f"{repository.location}/{path}") for path in paths)
 
 
 def _deletes(
     repository: RepositoryFiles, found: Inventory, plan: Plan, due: set[str], now_ns: int
 ) -> list[str]:
-    """Which of the paths that are `due` can be deleted now. A table goes after the last backup with it."""
+    """The `due` paths that can be deleted now. A table file is deleted after the last backup that uses it."""
     going = [path for path in plan.going if path in due]
     tables = _unneeded_tables(repository, found, set(going), now_ns)
     return [*going, *(path for path in tables if path in due)]
@@ -125,19 +162,22 @@ def _deletes(
 def _unneeded_tables(
     repository: RepositoryFiles, found: Inventory, going: set[str], now_ns: int
 ) -> list[str]:
-    """The common tables that no backup names but those that go. None if a manifest can't be read."""
+    """The shared table files that only the backups in `going` use. An unreadable manifest or record might
+    name any of them, so then the result is empty."""
     listed = repository.files.list(f"{repository.location}/{names.TABLES}")
-    if not listed:
+    if not listed or found.facts.suspended:
         return []
     needed: set[str] = set()
     for backup in found.backups:
-        path = inventory.name_of(repository, backup)
-        if path in going:
+        if inventory.name_of(repository, backup) in going:
             continue
         if backup.manifest is None and repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             return []
         needed |= backup.tables
-    for record in repository.read_records(BEGUN).values():
+    begun = repository.records(BEGUN)
+    if begun.corrupt:
+        return []
+    for record in begun.good.values():
         if now_ns - record["begun_ns"] < DAY_NS:
             needed |= set(record["tables"])
     return [f"{names.TABLES}/{name}" for name in listed if names.parse_table(name) and name not in needed]

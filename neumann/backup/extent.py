@@ -25,7 +25,7 @@ def note_log(repository: RepositoryFiles) -> None:
 def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
-    known: dict[str, list[str]] = repository.read_record(LOG, _NAME)
+    known: dict[str, list[str]] = repository.read_cache(LOG, _NAME)
     left, ends = _extents(repository, going), {}
     for timeline, (first, last) in known.items():
         if timeline in left:
@@ -40,7 +40,7 @@ def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
 def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
     """An error for each beginning or end of a log that has gone since `note_log`."""
     now = _extents(repository)
-    for timeline, (first, last) in repository.read_record(LOG, _NAME).items():
+    for timeline, (first, last) in repository.read_cache(LOG, _NAME).items():
         there = now.get(timeline)
         where = f"{repository.location}/{names.WAL}"
         if there is None:

@@ -1,18 +1,18 @@
-"""What a repository has, as facts for the policy. Reads manifests, small records, and the ends of the log.
+"""Gathers the facts for the retention policy from manifests, records, and the end of each timeline's log.
 
-An error in reading is passed on. So a listing that fails never looks like a repository without backups.
+I/O errors propagate, so a failed listing never looks like a repository without backups.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log
 from neumann.backup.policy import BackupFact, Facts, Line, SegmentFact
-from neumann.backup.repository import PIN, Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, BEGUN, CONDEMNED, PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -47,14 +47,15 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
         every = " and ".join(cluster.hex() for cluster in clusters)
         raise WrongHistory(
             f"{repository.location} has files of {len(clusters)} clusters: {every}",
-            remedy="give each cluster a place of its own",
+            remedy="give each cluster its own repository",
         )
     checks = read_checks(repository)
     lines = _lines(catalog, backups)
     if not lines:
-        raise NotFound(f"{repository.location} has no backup and no log", remedy="is it the right place?")
+        raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
     known = {str(timeline): timeline for timeline, line in lines.items() if not line.ended}
     own = known.get(running) or (list(known.values()) or list(lines))[-1]
+    corrupt = [error for kind in (BEGUN, CONDEMNED) for error in repository.records(kind).corrupt.values()]
     return Inventory(
         backups,
         checks,
@@ -63,6 +64,7 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
             own,
             _backup_facts(repository, backups, checks, own),
             _segment_facts(files.list(directory)),
+            next((str(error) for error in corrupt), ""),
         ),
     )
 
@@ -70,6 +72,18 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
 def name_of(repository: RepositoryFiles, backup: Backup) -> str:
     """The backup's directory in the repository, which the policy takes for its name."""
     return backup.published.path.removeprefix(f"{repository.location}/")
+
+
+def unfinished(repository: RepositoryFiles, backups: Sequence[Backup]) -> set[str]:
+    """The ids of the incomplete backups that are not corruption: they are being written or deleted, or the
+    command that did so was killed."""
+    incomplete = [backup for backup in backups if not backup.is_complete]
+    if not incomplete:
+        return set()
+    begun = {name.rpartition(".")[0] for name in repository.record_names(BEGUN)}
+    begun -= set(repository.record_names(BACKUP))
+    marked = repository.marked().paths
+    return {backup.id for backup in incomplete if backup.id in begun or name_of(repository, backup) in marked}
 
 
 def state_ns(backup: Backup) -> int:
@@ -128,6 +142,7 @@ def _backup_facts(
                 backup.is_complete,
                 backup.is_complete and good.get(backup.id, False),
                 pins.get(backup.id, 0),
+                not good.get(backup.id, True),
             )
         )
     return found
@@ -140,9 +155,10 @@ def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
 
 
 def read_pins(repository: RepositoryFiles) -> dict[str, int]:
-    """Until when each pinned backup stays, by its id."""
-    pins: Mapping[str, Mapping[str, str | None]] = repository.read_records(PIN)
-    return {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in pins.items()}
+    """When each pin ends, by backup id. A corrupt pin holds forever."""
+    good, corrupt = repository.records(PIN)
+    pins = {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in good.items()}
+    return pins | dict.fromkeys(corrupt, FOREVER_NS)
 
 
 def _segment_facts(listed: Sequence[str]) -> list[SegmentFact]:

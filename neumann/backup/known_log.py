@@ -29,7 +29,7 @@ _PACKED_BYTES_MAX = 23 * 1024 * 1024
 def open_log(repository: RepositoryFiles) -> Catalog:
     """The log of the repository, with what is known of it."""
     rows = msgpack.Unpacker(use_list=False)
-    rows.feed(base64.b64decode(repository.read_record(LOG, _NAME).get("segments", "")))
+    rows.feed(base64.b64decode(repository.read_cache(LOG, _NAME).get("segments", "")))
     return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=map(_known, rows))
 
 

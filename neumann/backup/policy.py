@@ -1,22 +1,22 @@
-"""Decides what a repository keeps, from facts about its backups, its log and its lines of history. PURE.
+"""The retention policy: decides what a repository keeps, from facts about its contents. PURE.
 
-The promise, with the defaults of [backup]:
+With the defaults of [backup]:
 
-- Every moment of the last 30 days can be restored (`full_days`), also what a restore has undone.
-- Every backup of the last 7 days stays (`snapshot_days`), then one a day for 30 days, then one a week for a
-  year (`weekly_days`), on each timeline.
-- A pinned backup stays, whatever its age. So do the newest `least` verified ones of the cluster's own line.
+- Every point in time of the last 30 days can be restored (`full_days`), including what a restore has undone.
+- On each timeline, every backup is kept for 7 days (`snapshot_days`), one a day for 30 days, and one a week
+  for a year (`weekly_days`).
+- Pinned backups are kept, and so are the newest `least` verified backups of the cluster's own history.
 
-The log for a promised moment stays from the newest verified backup before that moment on. Older backups need
-no log, because each is complete in itself.
+The log for a point in time is kept from the newest verified backup before it. Older backups need no log,
+because each is self-contained.
 
-Ages count from the newest verified backup of the cluster's own line, not from a clock. So nothing gets old
-when nobody makes backups any more. Between two backups at most GAP_MAX_NS count: a longer time without any
-may be a clock that was wrong, and a wrong clock must not delete what is young.
+Ages count from the newest verified backup of the cluster's own history, not from a clock, so nothing expires
+once backups stop. The time between two backups counts for at most `Keep.gap_ns`: a longer gap may come from a
+wrong clock, which must not delete recent backups.
 
-Nothing goes at all (`Plan.held`) as long as that line has no verified backup, or another line may be alive:
-it has not ended, and has frames that are newer than the making of this one. It counts as dead once its newest
-frame is so old that its log would go.
+Nothing is deleted (`Plan.held`) while that history has no verified backup, or while another timeline may be
+alive: it has neither ended nor been retired, and has frames newer than the start of this one. It counts as
+dead once its newest frame is old enough to expire.
 """
 
 from __future__ import annotations
@@ -25,24 +25,38 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
 
 DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
-"""A week between two backups counts in full, also if the second one is late."""
+"""A week between two backups counts in full, even if the second one is late."""
 
 _MONDAY_NS = 4 * DAY_NS
 """The first Monday after the beginning of 1970."""
 
 
 class Keep(NamedTuple):
-    """For how many days, and how many at least. See the module, and [backup] in config/keys.py."""
+    """The retention limits. See the module, and [backup] in config/keys.py."""
 
     snapshot_days: int = 7
     full_days: int = 30
     weekly_days: int = 365
     least: int = 1
+    gap_ns: int = GAP_MAX_NS
+
+    @classmethod
+    def of(cls, config: BackupConfig, days: int | None = None, least: int | None = None) -> Keep:
+        """The limits in [backup]. `days` overrides `keep_full_days`, and `least` overrides `keep_min`."""
+        full_days = config.keep_full_days if days is None else days
+        return cls(
+            min(config.keep_snapshot_days, full_days),
+            full_days,
+            config.keep_weekly_days,
+            config.keep_min if least is None else least,
+            max(GAP_MAX_NS, round(config.backup_every * NS_PER_S) + DAY_NS),
+        )
 
 
 class Line(NamedTuple):
@@ -65,7 +79,7 @@ class BackupFact(NamedTuple):
 
     `time_ns` is when the cluster was in this state: for the first backup after a restore, the time of the
     restore. 0 if nobody knows; then the backup stays. `complete`: nothing is missing. `verified`: every byte
-    was read, and was good. `pinned_until_ns`: 0 for no pin.
+    was read, and was good. `pinned_until_ns`: 0 for no pin. `failed`: its last check failed.
     """
 
     name: str
@@ -75,6 +89,7 @@ class BackupFact(NamedTuple):
     complete: bool
     verified: bool
     pinned_until_ns: int = 0
+    failed: bool = False
 
 
 class SegmentFact(NamedTuple):
@@ -87,12 +102,14 @@ class SegmentFact(NamedTuple):
 
 
 class Facts(NamedTuple):
-    """A repository of one cluster. `own` is the timeline that the cluster is on."""
+    """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
+    nothing, or ""."""
 
     lines: Mapping[Timeline, Line]
     own: Timeline
     backups: Sequence[BackupFact]
     segments: Sequence[SegmentFact]
+    suspended: str = ""
 
 
 class Plan(NamedTuple):
@@ -111,19 +128,17 @@ class Plan(NamedTuple):
 def plan(facts: Facts, keep: Keep) -> Plan:
     """What stays and what goes."""
     newest_first = sorted(facts.backups, key=_age, reverse=True)
-    own = _ancestry(facts, facts.own)
-    verified = [backup for backup in newest_first if backup.verified and _is_on(backup, own)]
+    verified = own_verified(facts)
     if not verified:
         why = f"no backup of timeline {facts.own} is verified: neumann-admin backup-verify"
         return _nothing_goes(facts, 0, why)
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
-    snapshots_ns, days_ns, weeks_ns = (
-        _days_before(times, days) for days in (keep.snapshot_days, keep.full_days, keep.weekly_days)
-    )
+    limits = keep.snapshot_days, keep.full_days, keep.weekly_days
+    snapshots_ns, days_ns, weeks_ns = (_days_before(times, days, keep.gap_ns) for days in limits)
     since_ns = min(snapshots_ns, days_ns)
-    if rival := _rival(facts, since_ns):
-        return _nothing_goes(facts, since_ns, rival)
+    if reason := facts.suspended or _rival(facts, since_ns):
+        return _nothing_goes(facts, since_ns, reason)
     stays = _needed_log(facts, since_ns)
     for backup in facts.backups:
         if backup.pinned_until_ns > newest_ns:
@@ -142,6 +157,12 @@ def plan(facts: Facts, keep: Keep) -> Plan:
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
     going += [segment.name for segment in sorted(facts.segments, key=_place) if segment.name not in stays]
     return Plan(stays, tuple(going), since_ns)
+
+
+def own_verified(facts: Facts) -> list[BackupFact]:
+    """The verified backups of the cluster's own history, newest first."""
+    own = _ancestry(facts, facts.own)
+    return sorted((one for one in facts.backups if one.verified and _is_on(one, own)), key=_age, reverse=True)
 
 
 def _nothing_goes(facts: Facts, since_ns: int, why: str) -> Plan:
@@ -163,12 +184,11 @@ def _rival(facts: Facts, since_ns: int) -> str:
     return ""
 
 
-def _days_before(times: Sequence[int], days: int) -> int:
-    """The moment that is so many days before the newest backup. `times` are those of all backups, the newest
-    first."""
+def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
+    """The time `days` before the newest backup. `times` are those of all backups, newest first."""
     left_ns = days * DAY_NS
     for later_ns, earlier_ns in pairwise(times):
-        counted_ns = min(later_ns - earlier_ns, GAP_MAX_NS)
+        counted_ns = min(later_ns - earlier_ns, gap_ns)
         if counted_ns >= left_ns:
             return later_ns - left_ns
         left_ns -= counted_ns

@@ -21,21 +21,22 @@ A backup is a published snapshot, complete in itself. So `rsync` and older relea
 these have no record. A reader looks for a table in the backup's own directory first, then in `tables/`
 (`table_path` in snapshot/publish.py). Wherever a repository is copied to, it stays readable.
 
-**Deleting.** `remove_backup` takes record, manifest and tables, in this order. But a table in `tables/` may
-be wanted by a backup that is just being made. So `expire` first writes a record `condemned` with paths such
-as `tables/<digest>.table`, and waits an hour. Then it lists all manifests again, and all `begun` records of
-the last day, deletes what none of them names, and removes its record a day later. `backup-create` reads the
-`condemned` records after its manifest is visible. A table that is condemned, or gone, it puts into the
-backup's own directory, where nobody deletes it before the backup. A `begun` record that is older than a day
-was left by a writer that was killed: what only it names is left over. Who deletes log calls `forget_log`
-before.
+**Deleting.** `remove_backup` removes the record, the manifest and the table files, in this order. A backup in
+progress may want a file in `tables/`, so `expire` first lists such paths in a `condemned` record and waits an
+hour. It then lists all manifests and the `begun` records of the last day again, and deletes what none of them
+names. `backup-create` reads the `condemned` records after its manifest is visible, and copies a table file
+that is marked or gone into the backup's own directory. A `begun` record older than a day was left by a killed
+writer. Call `forget_log` before deleting log files.
 
-Each record has its own name in it, and a checksum. A damaged one is Corrupt when it is read, and never counts
-as missing.
+**Corruption.** Each record contains its own name and a checksum. A corrupt or unreadable record never stops a
+backup and never counts as absent: a pin holds forever, a check has failed, and a `begun` or `condemned`
+record suspends deletion and the reuse of table files until an operator removes it. `log/`, `copy/` and
+`cluster/` are caches, which their next writer replaces.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import re
 from collections.abc import Mapping
@@ -57,6 +58,7 @@ RECORDS = "records"
 BACKUP, PIN, CHECK, COPY, CLUSTER = "backup", "pin", "check", "copy", "cluster"
 BEGUN, CONDEMNED = "begun", "condemned"
 LOG = "log"
+KINDS = (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, LOG, PIN)
 """The kinds of records."""
 
 _SUFFIX = ".json"
@@ -100,6 +102,20 @@ class Backup(NamedTuple):
         return frozenset(names.table_name(ref.digest) for ref in refs)
 
 
+class Records(NamedTuple):
+    """The records of one kind, by name: the bodies of the intact ones, and an error for each other one."""
+
+    good: dict[str, dict[str, Any]]
+    corrupt: dict[str, Corrupt]
+
+
+class Marked(NamedTuple):
+    """The paths that are marked for deletion. `is_certain` is false if a corrupt record may hide others."""
+
+    paths: frozenset[str]
+    is_certain: bool
+
+
 class RepositoryFiles:
     """See the module. Paths of its methods are relative to `place`. Use one object in one thread."""
 
@@ -140,7 +156,7 @@ class RepositoryFiles:
 
     def backups(self, *, with_records: bool = True) -> list[Backup]:
         """All of them, newest first, also incomplete ones and those without a record."""
-        records = self.read_records(BACKUP) if with_records else {}
+        records = self.records(BACKUP).good if with_records else {}
         return [
             _joined(published, records.get(published.id, {}))
             for published in list_published(self.files, self.snapshots)
@@ -169,21 +185,60 @@ class RepositoryFiles:
 
     # --- records ---------------------------------------------------------------------------------
 
-    def read_records(self, kind: str) -> dict[str, dict[str, Any]]:
-        """All records of a kind, by name. Corrupt if one is damaged."""
-        found = {}
-        folder = f"{RECORDS}/{kind}"
-        for file in self.files.list(f"{self.location}/{folder}"):
-            name = file.removesuffix(_SUFFIX)
-            if name != file and (data := self.read(f"{folder}/{file}")) is not None:
-                found[name] = _decode(f"{kind}/{name}", data, f"{self.location}/{folder}/{file}")
+    def record_names(self, kind: str) -> list[str]:
+        """The names of all records of a kind, sorted. Reads none of them."""
+        files = self.files.list(f"{self.location}/{RECORDS}/{kind}")
+        return [file.removesuffix(_SUFFIX) for file in files if file.endswith(_SUFFIX)]
+
+    def records(self, kind: str) -> Records:
+        """All records of a kind. The caller decides what a corrupt one means."""
+        found = Records({}, {})
+        for name in self.record_names(kind):
+            try:
+                if (body := self._read_record(kind, name)) is not None:
+                    found.good[name] = body
+            except Corrupt as error:
+                found.corrupt[name] = error
         return found
 
+    def read_records(self, kind: str) -> dict[str, dict[str, Any]]:
+        """All records of a kind, by name. Raises Corrupt if one is corrupt."""
+        good, corrupt = self.records(kind)
+        for error in corrupt.values():
+            raise error
+        return good
+
+    def corrupt_records(self) -> list[Corrupt]:
+        """An error for each corrupt record of any kind."""
+        return [error for kind in KINDS for error in self.records(kind).corrupt.values()]
+
+    def marked(self) -> Marked:
+        """What the `condemned` records name."""
+        good, corrupt = self.records(CONDEMNED)
+        return Marked(frozenset(path for record in good.values() for path in record["files"]), not corrupt)
+
     def read_record(self, kind: str, name: str) -> dict[str, Any]:
-        """One record; empty if it is not there. Corrupt if it is damaged."""
+        """One record, or {} if it does not exist. Raises Corrupt if it is corrupt."""
+        return self._read_record(kind, name) or {}
+
+    def read_cache(self, kind: str, name: str) -> dict[str, Any]:
+        """A record that can be rebuilt, or {} if it does not exist or is corrupt."""
+        try:
+            return self.read_record(kind, name)
+        except Corrupt:
+            return {}
+
+    def _read_record(self, kind: str, name: str) -> dict[str, Any] | None:
         path = f"{RECORDS}/{kind}/{name}{_SUFFIX}"
-        data = self.read(path)
-        return {} if data is None else _decode(f"{kind}/{name}", data, f"{self.location}/{path}")
+        where = f"{self.location}/{path}"
+        try:
+            data = self.read(path)
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.EACCES):
+                raise
+            remedy = "make it readable for the user of the service, or delete it"
+            raise Corrupt(f"cannot read {where}: {error.strerror}", remedy=remedy) from error
+        return None if data is None else _decode(f"{kind}/{name}", data, where)
 
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""
@@ -261,12 +316,12 @@ def _decode(label: str, data: bytes, where: str) -> dict[str, Any]:
         label_there = body.pop("record")
         del body["crc32c"]
     except (ValueError, AttributeError, KeyError, TypeError) as error:
-        raise Corrupt(f"{where} is damaged: it is no record", remedy=_REMEDY) from error
+        raise Corrupt(f"{where} is corrupt: it is not a valid record", remedy=_REMEDY) from error
     if _encode(label_there, body) != data:
-        raise Corrupt(f"{where} is damaged: its checksum is wrong", remedy=_REMEDY)
+        raise Corrupt(f"{where} is corrupt: checksum mismatch", remedy=_REMEDY)
     if label_there != label:
-        raise Corrupt(f"{where} is damaged: it is the record {label_there}", remedy=_REMEDY)
+        raise Corrupt(f"{where} is corrupt: it is the record {label_there}", remedy=_REMEDY)
     return dict(body)
 
 
-_REMEDY = "a restore needs no records; look at it, then delete it"
+_REMEDY = "delete the file, or replace it from a copy; a restore does not need it"

@@ -46,12 +46,13 @@ class Months:
                 self.cluster.snapshot(backup=f"{self.path}/snapshots")
                 self.verify(self.repository())
 
-    def verify(self, repository: RepositoryFiles) -> None:
+    def verify(self, repository: RepositoryFiles, later_ns: int = 0) -> None:
         """Say that the newest backup is good."""
         backup = repository.backups()[0]
         time_ns, timeline = inventory.state_ns(backup), str(self.cluster.manifest.history.timeline)
         write_check(
-            repository, Check(backup.id, READ, time_ns, "", timeline, backup.published.index, time_ns)
+            repository,
+            Check(backup.id, READ, time_ns + later_ns, "", timeline, backup.published.index, time_ns),
         )
 
     def restore(self, index: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup import create, expire, inventory
+from neumann.backup import create, expire
 from neumann.backup.copy import copy
 from neumann.backup.policy import Keep
 from neumann.backup.repository import RepositoryFiles
@@ -26,8 +26,7 @@ KEEP = Keep(2, 3, 4)
 
 def run_expire(repository: RepositoryFiles, at_ns: int) -> None:
     """`expire --confirm` at this time."""
-    found = expire.prepare(repository, inventory.take(repository), KEEP, at_ns)
-    expire.carry_out(repository, found, KEEP, lambda: at_ns)
+    expire.expire(repository, KEEP, lambda: at_ns, confirm=True)
 
 
 def each_step(run: Callable[[int], int], stride: int) -> None:

@@ -14,10 +14,10 @@ from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import PIN
-from neumann.cli.archive import survey_facts
 from neumann.env.disk import RealDisk
 from neumann.recovery.catalog import Catalog, check_log
 from neumann.recovery.path import survey
+from neumann.recovery.summary import survey_facts
 from tests.backup.months import Months
 from tests.recovery.world import SECOND, segment_files
 
@@ -96,11 +96,10 @@ def test_copy_and_expire_do_not_list_the_log_for_each_file(tmp_path, monkeypatch
     months = with_segments(tmp_path, 60)
     (tmp_path / "offsite").mkdir()
     listings = count_calls(monkeypatch, RealDisk, "list")
-    assert len(copy(months.repository(), months.repository(tmp_path / "offsite"), lambda: 0).log) > 60
+    assert len(copy(months.repository(), months.repository(tmp_path / "offsite"), lambda: 0).log_files) > 60
     for now_ns in (0, 7200 * SECOND):
         repository, keep = months.repository(), Keep(1, 1, 1)
-        expiry = expire.prepare(repository, inventory.take(repository), keep, now_ns)
-        deleted = expire.carry_out(repository, expiry, keep, lambda at=now_ns: at)
+        deleted = expire.expire(repository, keep, lambda at=now_ns: at, confirm=True).deleted
     assert len(deleted) > 40 and listings["wal"] < 20
 
 

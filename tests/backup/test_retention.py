@@ -35,10 +35,10 @@ KEEP = Keep(2, 4, 20)
 def run_expire(months: Months, at_ns: int, keep: Keep = KEEP) -> list[str]:
     """`expire --confirm` at this time."""
     repository = months.repository()
-    found = expire.prepare(repository, inventory.take(repository), keep, at_ns)
-    done = expire.carry_out(repository, found, keep, lambda: at_ns)
-    assert done == list(found.deletes)
-    return done
+    planned = expire.expire(repository, keep, lambda: at_ns, confirm=False)
+    done = expire.expire(repository, keep, lambda: at_ns, confirm=True)
+    assert done == planned._replace(confirmed=True)
+    return list(done.deleted)
 
 
 def check_restores(months: Months, index: int, truth: Cluster | None = None) -> None:
@@ -89,8 +89,7 @@ def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_
     assert len(copy(months.repository(), repository, lambda: T0).backups) == 3
     keep, files = Keep(1, 1, 1), repository.files
     for at_ns in (T0, T0 + HOUR):
-        found = expire.prepare(repository, inventory.take(repository), keep, at_ns)
-        expire.carry_out(repository, found, keep, lambda at_ns=at_ns: at_ns)
+        expire.expire(repository, keep, lambda at_ns=at_ns: at_ns, confirm=True)
     left = repository.backups()
     assert len(left) == 2 and check_repository(repository).wrong == []
     if repository.is_store:
@@ -182,4 +181,4 @@ def test_the_verbs_say_what_they_do(tmp_path: Path) -> None:
     assert sum(one["goes"] for one in listed["backups"]) == 2 and listed["backups"][-1]["why"]
     assert listed["copies"][0]["place"] == f"{tmp_path}/offsite"
     text = must([BIN / "neumann-admin", "backup-list", "--repo", months.path])
-    assert "copied       " in text and "condemned    2 backups, 16 log files" in text
+    assert "copied       " in text and "waiting      2 backups, 16 log files" in text

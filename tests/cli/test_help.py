@@ -69,6 +69,8 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     if name == "backup-copy":
         (scratch / "copy").mkdir()
         shutil.copytree(server.archive, scratch / "repo/wal")
+    if name == "backup-delete":
+        shutil.copytree(scratch / "snapshots", scratch / "deleted/snapshots")
     exported = scratch / "exported"
     exported.write_text('{"table": "t", "key": "k", "value": 2}')
     if name == "backup-create":
@@ -81,6 +83,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "aside-return": ["kept", "--data-dir", scratch / "i", "--yes"],
         "backup-restore": [*restore, "--data-dir", scratch / "b"],
         "backup-copy": [scratch / "copy", "--repo", scratch / "repo"],
+        "backup-delete": ["latest", "--force", "--repo", scratch / "deleted"],
         "backup-create": ["--repo", scratch],
         "backup-verify": ["--repo", scratch],
         "backup-list": ["--repo", server.data_dir / "raft"],

@@ -1,0 +1,231 @@
+"""Lists what a repository contains and what can be restored from it. Reads no table data.
+
+`listing_json` is the output of `backup-list --format json` and of `GET /admin/backups`. It has the fields of
+`wal-list`, and these:
+
+    repo      the location
+    backups   newest first: id, name, timeline, index, time, bytes, rows, complete, damage ("" for none)
+                verified   when the last check passed, or null
+                pinned     null, or {"until": a time, or null for forever}
+                goes       whether the next `expire` marks or deletes it; otherwise `why` it is kept
+    checks    the latest verifications and drills, newest first: kind ("read", "restore", "drill"), ended,
+              error ("" if it passed), backup, timeline, index, time, rto_s, rpo_s
+    drills    the checks that passed and restored something: the point `time` on `timeline`
+    copies    where the repository was copied to: place, time, backup (the newest one), wrong (error count)
+    expire    what the next `expire --confirm` does: see `expiry_json`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from neumann.backup import expire, inventory
+from neumann.backup.checks import READ, Check
+from neumann.backup.expire import Expiry
+from neumann.backup.inventory import FOREVER_NS, Inventory
+from neumann.backup.known_log import open_log
+from neumann.backup.manage import Pin
+from neumann.backup.policy import Keep, Plan
+from neumann.backup.repository import COPY, RepositoryFiles
+from neumann.errors import NeumannError
+from neumann.format.times import time_text
+from neumann.recovery.catalog import restore_points
+from neumann.recovery.path import Survey, Window, survey
+from neumann.recovery.summary import survey_facts, timeline_state
+from neumann.recovery.targets import parse_time
+from neumann.snapshot.segment_file import RestorePoint
+
+_CHECKS_SHOWN = 20
+
+
+class BackupInfo(NamedTuple):
+    """A backup in a repository. Its `id` and its `name` ("" if it has none) are restore targets.
+
+    time_ns       when the cluster was in this state; 0 if that is unknown
+    rows          the row count, or None if the backup was copied in without its record
+    complete      whether its manifest and all its table files are present
+    problem       why it is incomplete or failed its last check, or ""
+    verified_ns   when its last check passed; None if that failed or there was none
+    kept_because  why retention keeps it; "" if the next `expire` marks or deletes it
+    """
+
+    id: str
+    name: str
+    timeline: str
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    time_ns: int
+    bytes: int
+    rows: int | None
+    complete: bool
+    problem: str
+    verified_ns: int | None
+    pin: Pin | None
+    kept_because: str
+
+    @property
+    def verified(self) -> bool:
+        """Whether every byte was read and found intact by the last check."""
+        return self.verified_ns is not None
+
+
+class TimelineInfo(NamedTuple):
+    """A timeline. A cluster starts one when it is created, and another after each restore.
+
+    `state` is "lives" for the timeline that `latest` means, "left" for one that a restore superseded, "ended"
+    for one that was fenced, "retired", or "may live" if a second cluster may still write to it. Every point
+    within `windows` can be restored.
+    """
+
+    id: str
+    parent: str | None
+    created_ns: int
+    state: str
+    windows: tuple[Window, ...]
+    restore_points: tuple[RestorePoint, ...]
+
+
+class CopyInfo(NamedTuple):
+    """The last copy to `location`: its time, the newest backup there, and the number of files that failed."""
+
+    location: str
+    time_ns: int
+    newest_backup: str
+    problems: int
+
+
+class Listing(NamedTuple):
+    """The contents of a repository. `backups` and `checks` are newest first, `timelines` oldest first.
+
+    `expiry` is what the next `expire` would do. `problems` has what a listing can detect; file contents are
+    not verified.
+    """
+
+    location: str
+    backups: tuple[BackupInfo, ...]
+    timelines: tuple[TimelineInfo, ...]
+    checks: tuple[Check, ...]
+    copies: tuple[CopyInfo, ...]
+    expiry: Expiry
+    problems: tuple[NeumannError, ...]
+
+
+def list_repository(
+    repository: RepositoryFiles, keep: Keep, now_ns: int, running: str = "", seen: Survey | None = None
+) -> Listing:
+    """List the repository. `running` is the timeline of the running cluster, if it is known."""
+    seen = seen or _survey(repository, running)
+    found = inventory.take(repository, running, seen.catalog)
+    prepared = expire.prepare(repository, found, keep, now_ns)
+    copies = repository.records(COPY).good.values()
+    return Listing(
+        repository.location,
+        tuple(_backups(found, prepared.plan)),
+        tuple(_timelines(seen)),
+        tuple(found.checks),
+        tuple(CopyInfo(one["place"], parse_time(one["time"]), one["backup"], one["wrong"]) for one in copies),
+        prepared.expiry,
+        (*repository.corrupt_records(), *seen.check.wrong, *seen.unreachable),
+    )
+
+
+def _survey(repository: RepositoryFiles, running: str) -> Survey:
+    return survey(repository.files, repository.source, running=running, catalog=open_log(repository))
+
+
+def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
+    last_checks = {check.backup: check for check in reversed(found.checks)}
+    for backup, fact in zip(found.backups, found.facts.backups, strict=True):
+        check, until_ns = last_checks.get(backup.id), fact.pinned_until_ns
+        yield BackupInfo(
+            backup.id,
+            backup.name,
+            str(fact.timeline),
+            fact.index,
+            fact.time_ns,
+            backup.published.bytes,
+            backup.rows,
+            backup.is_complete,
+            backup.published.damage or (check.error if check is not None else ""),
+            check.ended_ns if check is not None and fact.verified else None,
+            Pin(backup.id, until_ns if until_ns < FOREVER_NS else None) if until_ns else None,
+            plan.stays.get(fact.name, ""),
+        )
+
+
+def _timelines(seen: Survey) -> Iterator[TimelineInfo]:
+    for number, line in enumerate(seen.lines):
+        origin = line.history.records[-1]
+        points = restore_points(seen.catalog, seen.catalog.segments(line.timeline))
+        yield TimelineInfo(
+            str(line.timeline),
+            str(origin.parent) if origin.parent else None,
+            origin.time_ns,
+            timeline_state(seen, number),
+            tuple(seen.recoverable.get(str(line.timeline), ())),
+            tuple(RestorePoint(*point[1:]) for point in points),
+        )
+
+
+# --- JSON ----------------------------------------------------------------------------------------
+
+
+def listing_json(repository: RepositoryFiles, keep: Keep, now_ns: int, running: str = "") -> dict[str, Any]:
+    """The listing as the JSON document that the module describes."""
+    seen = _survey(repository, running)
+    listing = list_repository(repository, keep, now_ns, running, seen)
+    return {
+        "repo": listing.location,
+        **survey_facts(seen, listing.problems),
+        "backups": [_backup_json(backup) for backup in listing.backups],
+        "checks": [_check_json(check) for check in listing.checks[:_CHECKS_SHOWN]],
+        "drills": [_check_json(check) for check in listing.checks if check.kind != READ and not check.error],
+        "copies": [
+            {"place": location, "time": time_text(time_ns, 3), "backup": backup, "wrong": problems}
+            for location, time_ns, backup, problems in listing.copies
+        ],
+        "expire": expiry_json(listing.expiry),
+    }
+
+
+def expiry_json(expiry: Expiry) -> dict[str, Any]:
+    """An Expiry with the released field names."""
+    return {
+        "since": _time(expiry.since_ns, 0),
+        "held": expiry.held,
+        "deletes": list(expiry.deleted),
+        "condemns": list(expiry.marked),
+        "waits": list(expiry.waiting),
+    }
+
+
+def pin_json(pin: Pin | None) -> dict[str, str | None] | None:
+    """The field `pinned`."""
+    return None if pin is None else {"until": _time(pin.until_ns, 0)}
+
+
+def _backup_json(backup: BackupInfo) -> dict[str, Any]:
+    return {
+        "id": backup.id,
+        "name": backup.name,
+        "timeline": backup.timeline,
+        "index": backup.index,
+        "time": _time(backup.time_ns),
+        "bytes": backup.bytes,
+        "rows": backup.rows,
+        "complete": backup.complete,
+        "damage": backup.problem,
+        "verified": _time(backup.verified_ns, 0),
+        "pinned": pin_json(backup.pin),
+        "goes": not backup.kept_because,
+        "why": backup.kept_because,
+    }
+
+
+def _check_json(check: Check) -> dict[str, Any]:
+    fields = {name: value for name, value in check._asdict().items() if not name.endswith("_ns")}
+    return fields | {"ended": time_text(check.ended_ns, 0), "time": _time(check.time_ns)}
+
+
+def _time(time_ns: int | None, digits: int = 9) -> str | None:
+    return time_text(time_ns, digits) if time_ns else None

@@ -1,0 +1,116 @@
+"""Operations on a single backup: pin it, unpin it, or delete it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.backup import inventory, policy
+from neumann.backup.checks import remove_checks
+from neumann.backup.expire import mark
+from neumann.backup.inventory import FOREVER_NS, Inventory
+from neumann.backup.known_log import open_log
+from neumann.backup.repository import PIN, Backup, RepositoryFiles
+from neumann.errors import NotFound, RefusedByState
+from neumann.format.times import time_text
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.path import Snapshot, Window, empty_snapshots, windows
+
+
+class Pin(NamedTuple):
+    """The pin of the backup `id`. Retention keeps the backup until `until_ns`, or forever if that is None."""
+
+    id: str
+    until_ns: int | None
+
+
+class DeletedBackup(NamedTuple):
+    """A backup that was deleted. `overridden` has the refusals that `force` overrode."""
+
+    id: str
+    name: str
+    overridden: tuple[str, ...]
+
+
+def pin(repository: RepositoryFiles, wanted: str, until_ns: int | None = None) -> Pin:
+    """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
+    backup = repository.find(wanted)
+    write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
+    if backup.id not in {other.id for other in repository.backups(with_records=False)}:
+        repository.remove_record(PIN, backup.id)
+        raise NotFound(f"backup {backup.id} was deleted concurrently", remedy="neumann-admin backup-list")
+    return Pin(backup.id, until_ns)
+
+
+def write_pin(repository: RepositoryFiles, backup_id: str, until_ns: int) -> None:
+    """Write the record that `inventory.read_pins` reads."""
+    until = time_text(until_ns, 0) if until_ns < FOREVER_NS else None
+    repository.write_record(PIN, backup_id, {"until": until})
+
+
+def unpin(repository: RepositoryFiles, wanted: str) -> str:
+    """Let retention apply to the backup again, and return its id."""
+    backup = repository.find(wanted)
+    repository.remove_record(PIN, backup.id)
+    return backup.id
+
+
+def delete(
+    repository: RepositoryFiles, wanted: str, now_ns: int, *, force: bool = False, running: str = ""
+) -> DeletedBackup:
+    """Delete the backup with this id or name. Shared table files and the log are left to `expire`.
+
+    Without `force`, raises RefusedByState if the backup is pinned, is the last verified one, or is the only
+    base of a restorable window. `detail["reasons"]` then lists "pinned", "last_verified" or "only_base".
+    """
+    backup = repository.find(wanted)
+    catalog = open_log(repository)
+    reasons = _refusals(repository, inventory.take(repository, running, catalog), catalog, backup, now_ns)
+    if reasons and not force:
+        raise RefusedByState(
+            f"backup {backup.id} was not deleted: {'; '.join(reasons.values())}",
+            remedy=f"to delete it anyway: neumann-admin backup-delete {backup.id} --force",
+            detail={"reasons": list(reasons)},
+        )
+    # If this is killed, the mark tells checks that the remains are not corruption.
+    mark(repository, [inventory.name_of(repository, backup)], now_ns)
+    repository.remove_backup(backup)
+    repository.remove_record(PIN, backup.id)
+    remove_checks(repository, {backup.id})
+    return DeletedBackup(backup.id, backup.name, tuple(reasons.values()))
+
+
+def _refusals(
+    repository: RepositoryFiles, found: Inventory, catalog: Catalog, backup: Backup, now_ns: int
+) -> dict[str, str]:
+    name, facts = inventory.name_of(repository, backup), found.facts
+    reasons = {}
+    if any(fact.name == name and fact.pinned_until_ns > now_ns for fact in facts.backups):
+        reasons["pinned"] = "it is pinned"
+    verified = policy.own_verified(facts) or [fact for fact in facts.backups if fact.verified]
+    if [fact.name for fact in verified] == [name]:
+        reasons["last_verified"] = "it is the last verified backup"
+    if (window := _lost_window(repository, found, catalog, name)) is not None:
+        reasons["only_base"] = f"it is the only base of the restorable window {window}"
+    return reasons
+
+
+def _lost_window(repository: RepositoryFiles, found: Inventory, catalog: Catalog, name: str) -> Window | None:
+    """A stretch of log that can be replayed from the backup `name`, and not all of it from the others."""
+    usable = {fact.name for fact in found.facts.backups if fact.complete and not fact.failed}
+    bases = {
+        path: Snapshot(backup.manifest, backup.published.path, "snapshot")
+        for backup in found.backups
+        if backup.manifest is not None and (path := inventory.name_of(repository, backup)) in usable
+    }
+    if (own := bases.pop(name, None)) is None:
+        return None
+    others = [*bases.values(), *empty_snapshots(catalog, [own], 1)]
+    for history in catalog.histories.values():
+        left = windows(catalog, others, history)
+        for window in windows(catalog, [own], history):
+            if window.first_index < window.last_index and not any(
+                other.first_index <= window.first_index and window.last_index <= other.last_index
+                for other in left
+            ):
+                return window
+    return None

@@ -1,0 +1,101 @@
+"""A corrupt record stops no backup, and is read conservatively."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from neumann.backup import create, manage
+from neumann.backup.copy import copy
+from neumann.backup.expire import expire, mark
+from neumann.backup.extent import note_log
+from neumann.backup.listing import list_repository
+from neumann.backup.policy import Keep
+from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, KINDS, LOG, PIN
+from tests.backup.months import DAY, Months, files_in
+from tests.recovery.world import T0
+
+KEEP = Keep(1, 1, 1)
+
+
+@pytest.fixture
+def months(tmp_path: Path) -> Months:
+    made = Months(tmp_path)
+    made.pass_days(5)
+    return made
+
+
+def corrupt(months, kind, name):
+    path = months.path / "records" / kind / f"{name}.json"
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(b"{garbage")
+    return path
+
+
+def expire_twice(months):
+    return [expire(months.repository(), KEEP, lambda at=at: at, confirm=True) for at in (T0, T0 + 2 * DAY)][1]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_backups_listings_and_copies_continue(months, tmp_path, kind):
+    repository = months.repository()
+    newest = repository.backups()[0].id
+    path = corrupt(months, kind, "headers" if kind == LOG else newest)
+    made = create.create(repository, months.same_rows(newest), T0)
+    listing = list_repository(repository, KEEP, T0)
+    assert listing.backups[0].id == made.manifest.snapshot_id
+    assert [str(path) in problem.message for problem in listing.problems] == [True]
+    (tmp_path / "offsite").mkdir()
+    assert len(copy(repository, months.repository(tmp_path / "offsite"), lambda: T0).backups) == 6
+    assert bool(expire_twice(months).deleted) == (kind not in (BEGUN, CONDEMNED))
+
+
+def test_a_corrupt_pin_holds_forever(months):
+    oldest = months.repository().backups()[-1].id
+    corrupt(months, PIN, oldest)
+    assert expire_twice(months).deleted and months.repository().backups()[-1].id == oldest
+    manage.unpin(months.repository(), oldest)
+    assert expire_twice(months).deleted == (f"snapshots/{oldest}",)
+
+
+def test_a_corrupt_check_has_failed_until_a_later_one_passes(months):
+    repository = months.repository()
+    name = repository.record_names(CHECK)[-1]
+    corrupt(months, CHECK, name)
+    newest, before, *_ = list_repository(repository, KEEP, T0).backups
+    assert not newest.verified and newest.problem and before.verified
+    months.verify(repository, later_ns=DAY)
+    assert list_repository(repository, KEEP, T0).backups[0].verified
+
+
+@pytest.mark.parametrize("kind", [BEGUN, CONDEMNED])
+def test_a_corrupt_record_of_the_deletion_protocol_suspends_deletion_and_reuse(months, kind):
+    repository, before = months.repository(), files_in(months.path)
+    expire(repository, KEEP, lambda: T0 - DAY, confirm=True)
+    path = corrupt(months, kind, "1-1.00")
+    assert str(path) in expire_twice(months).held and files_in(months.path) == before
+    made = create.create(repository, months.same_rows(repository.backups()[0].id), T0)
+    assert made.moved_bytes == made.bytes
+    path.unlink()
+    assert expire(repository, KEEP, lambda: T0, confirm=True).deleted
+
+
+def test_caches_are_rebuilt(months):
+    for name in ("headers", "extent"):
+        corrupt(months, LOG, name)
+    assert expire_twice(months).deleted
+    note_log(months.repository())
+    assert not months.repository().corrupt_records()
+
+
+def test_a_corrupt_table_file_stays_marked_while_it_exists(months):
+    repository = months.repository()
+    newest = repository.backups()[0]
+    path = f"snapshots/{newest.id}/{min(newest.tables)}"
+    mark(repository, [path], T0 - 9 * DAY, corrupt=True)
+    expire_twice(months)
+    assert path in repository.marked().paths
+    repository.remove(path)
+    expire_twice(months)
+    assert path not in repository.marked().paths

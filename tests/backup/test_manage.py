@@ -1,0 +1,156 @@
+"""Listing, pinning and deleting backups, and what a copy brings."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from neumann.backup import create, manage
+from neumann.backup.copy import copy
+from neumann.backup.expire import expire
+from neumann.backup.listing import list_repository
+from neumann.backup.policy import Keep
+from neumann.backup.repository import BACKUP, BEGUN, CHECK
+from neumann.config.keys import BackupConfig
+from neumann.errors import Corrupt, NotFound, RefusedByState
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.snapshot.segment_file import whole_frames
+from tests.backup.months import DAY, Months, files_in
+from tests.backup.steps import Killed, before_step, kill
+from tests.recovery.world import SECOND, T0, segment_files
+
+HOUR = 3600 * SECOND
+
+
+def listed(repository):
+    return list_repository(repository, Keep(), T0)
+
+
+def refusal(months, wanted, now_ns=T0):
+    before = files_in(months.path)
+    with pytest.raises(RefusedByState) as refused:
+        manage.delete(months.repository(), wanted, now_ns)
+    assert files_in(months.path) == before
+    return refused.value.detail["reasons"]
+
+
+@pytest.fixture
+def months(tmp_path: Path) -> Months:
+    made = Months(tmp_path / "cluster")
+    made.pass_days(3)
+    return made
+
+
+def test_a_listing_has_backups_pins_and_windows(months):
+    repository = months.repository()
+    newest, middle, oldest = (backup.id for backup in repository.backups())
+    repository.write_record(BACKUP, middle, {"name": "before-upgrade"})
+    assert manage.pin(repository, "before-upgrade", T0 + DAY) == (middle, T0 + DAY)
+    manage.pin(repository, oldest)
+    listing = listed(repository)
+    assert [(one.id, one.name, one.verified, one.pin) for one in listing.backups] == [
+        (newest, "", True, None),
+        (middle, "before-upgrade", True, (middle, T0 + DAY)),
+        (oldest, "", True, (oldest, None)),
+    ]
+    [timeline] = listing.timelines
+    [window] = timeline.windows
+    assert (window.first_index, window.last_index) == (0, months.cluster.archived_end.last)
+    assert timeline.state == "lives" and not listing.problems
+    assert manage.unpin(repository, oldest) == oldest and listed(repository).backups[-1].pin is None
+
+
+def test_delete_refuses_a_pinned_backup_and_the_last_verified_one(months):
+    repository = months.repository()
+    newest, middle, oldest = (backup.id for backup in repository.backups())
+    manage.pin(repository, middle, T0 + DAY)
+    assert refusal(months, middle) == ["pinned"]
+    assert manage.delete(repository, middle, T0 + DAY).overridden == ()
+    manage.delete(repository, newest, T0)
+    assert refusal(months, oldest) == ["last_verified"]
+    assert manage.delete(repository, oldest, T0, force=True).overridden
+    assert not repository.backups() and not repository.record_names(CHECK)
+    with pytest.raises(NotFound):
+        manage.delete(repository, oldest, T0)
+
+
+def test_delete_refuses_the_only_base_of_a_window(months):
+    _, middle, oldest = (backup.id for backup in months.repository().backups())
+    segment_files(f"{months.path}/wal")[0].unlink()  # as after an expiry
+    assert refusal(months, oldest) == ["only_base"]
+    before = listed(months.repository()).timelines
+    manage.delete(months.repository(), middle, T0)
+    assert listed(months.repository()).timelines == before
+
+
+def test_a_killed_delete_is_not_corruption(months, tmp_path):
+    middle = months.repository().backups()[1].id
+    for step in range(100):
+        source = shutil.copytree(months.path, tmp_path / f"source-{step}")
+        try:
+            with before_step(step, kill):
+                manage.delete(months.repository(source), middle, T0)
+            break
+        except Killed:
+            (target := tmp_path / f"target-{step}").mkdir()
+            assert copy(months.repository(source), months.repository(target), lambda: T0).ok
+    assert step > 3 and not (source / "snapshots" / middle).exists()
+
+
+def test_copy_skips_a_backup_in_progress_and_reports_an_incomplete_one(months, tmp_path):
+    (tmp_path / "offsite").mkdir()
+    source, target = months.repository(), months.repository(tmp_path / "offsite")
+    newest = source.backups()[0].id
+    manifest = months.path / "snapshots" / newest / "manifest"
+    data = manifest.read_bytes()
+    manifest.unlink()
+    source.write_record(BEGUN, f"{newest}.00", {"begun_ns": T0, "tables": []})
+    done = copy(source, target, lambda: T0)
+    assert done.ok and len(done.backups) == 2
+    source.remove_record(BEGUN, f"{newest}.00")
+    assert [type(error) for error in copy(source, target, lambda: T0).problems] == [Corrupt]
+    manifest.write_bytes(data)
+    assert copy(source, target, lambda: T0).backups == (newest,)
+    source.write_record(BACKUP, newest, {"name": "late"})  # a backup is visible before its record
+    copy(source, target, lambda: T0)
+    assert target.find("late").id == newest
+
+
+def test_copy_brings_a_partial_segment_until_the_whole_one_replaces_it(months, repository):
+    months.cluster.put("a", 1)
+    months.cluster.put("b", 2)
+    months.cluster.seal()
+    segment = segment_files(f"{months.path}/wal")[-1]
+    part, data = segment.with_suffix(".wal.part"), segment.read_bytes()
+    longer = whole_frames(data[:-1], "").bytes
+    shorter = whole_frames(data[: longer - 1], "").bytes
+    assert shorter > SEGMENT_HEADER_BYTES
+    segment.unlink()
+    for size in (shorter, longer):
+        part.write_bytes(data[: size + 5])  # with a torn frame
+        assert part.name in copy(months.repository(), repository, lambda: T0).log_files
+        assert listed(repository).timelines == listed(months.repository()).timelines
+    assert not copy(months.repository(), repository, lambda: T0).moved_bytes
+    part.unlink()
+    segment.write_bytes(data)
+    assert copy(months.repository(), repository, lambda: T0).log_files == (segment.name,)
+    assert repository.read(f"wal/{part.name}") is None
+
+
+@pytest.mark.parametrize("every_days", [1, 7, 30])
+def test_retention_holds_for_every_backup_interval(tmp_path, every_days):
+    """As under `protect`: each backup is followed by one expiry."""
+    months = Months(tmp_path)
+    days = 2 * every_days
+    keep = Keep.of(BackupConfig(backup_every=every_days * 86_400, keep_full_days=days, keep_weekly_days=days))
+    for _ in range(8):
+        months.day += every_days - 1
+        months.pass_days(1)
+        repository, now_ns = months.repository(), T0 + months.day * DAY + HOUR
+        create.create(repository, months.same_rows(repository.backups()[0].id), now_ns)
+        months.verify(repository)
+        expire(repository, keep, lambda now_ns=now_ns: now_ns, confirm=True)
+    oldest_ns = listed(months.repository()).backups[-1].time_ns
+    assert 2 * every_days <= months.day - (oldest_ns - T0) // DAY <= 4 * every_days
