@@ -6,6 +6,9 @@ merges at its own pace. The marker that names the compaction installs it.
 Tables form tiers by uncompressed size; each tier is FAN times as large as the one below. FAN neighbours of
 one tier are merged into one table, together with the smaller tables between them. The lowest tier goes first.
 So each row is rewritten about once a tier, and a read passes fewer than FAN tables of each tier.
+
+Only a merge that includes the oldest table drops tombstones, and deleting rows fills no tier. So, from
+feature level 3, all tables are also merged once a fifth of their rows are tombstones.
 """
 
 from __future__ import annotations
@@ -17,13 +20,37 @@ from neumann.machine.state import MachineState
 FAN = 8
 TIER_BYTES_MIN = 4 * 1024 * 1024
 INPUTS_MAX = 64
+PURGE_LEVEL = 3
+"""The feature level from which tombstones trigger a merge."""
+PURGE_ROWS_PER_TOMBSTONE = 5
+PURGE_BYTES_PER_TOMBSTONE = 8 * 1024
+"""Bounds the write amplification of a delete. Otherwise a busy queue beside a few large rows would rewrite
+them at every snapshot."""
 
 
 def choose(manifest: Manifest) -> Compaction | None:
     """The compaction that begins with this manifest; None if one is in progress or writes are paused."""
     if manifest.compaction is not None or manifest.pause is not None:
         return None
-    tiers = [_tier(table) for table in manifest.tables]
+    inputs = _purge(manifest.tables) if manifest.feature_level >= PURGE_LEVEL else ()
+    digests = tuple(table.digest for table in inputs or _full_tier(manifest.tables))
+    return Compaction(manifest.point.index, digests, manifest.feature_level) if digests else None
+
+
+def _purge(tables: tuple[TableRef, ...]) -> tuple[TableRef, ...]:
+    """The oldest tables, if they have enough tombstones to pay for their merge."""
+    inputs = tables[-INPUTS_MAX:]
+    tombstones = sum(table.tombstones for table in inputs)
+    is_due = (
+        sum(table.rows for table in inputs) <= tombstones * PURGE_ROWS_PER_TOMBSTONE
+        and sum(table.raw_bytes for table in inputs) <= tombstones * PURGE_BYTES_PER_TOMBSTONE
+    )
+    return inputs if is_due else ()
+
+
+def _full_tier(tables: tuple[TableRef, ...]) -> tuple[TableRef, ...]:
+    """FAN or more neighbours of the lowest tier that has so many, with the smaller tables between them."""
+    tiers = [_tier(table) for table in tables]
     for tier in sorted(set(tiers)):
         first = count = 0
         for place in range(len(tiers) + 1):
@@ -31,11 +58,9 @@ def choose(manifest: Manifest) -> Compaction | None:
                 count += tiers[place] == tier
                 continue
             if count >= FAN:
-                inputs = manifest.tables[first:place][-INPUTS_MAX:]
-                digests = tuple(table.digest for table in inputs)
-                return Compaction(manifest.point.index, digests, manifest.feature_level)
+                return tables[first:place][-INPUTS_MAX:]
             first, count = place + 1, 0
-    return None
+    return ()
 
 
 def _tier(table: TableRef) -> int:

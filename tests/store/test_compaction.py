@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from statistics import mean
 
 import pytest
 
@@ -13,6 +14,8 @@ from neumann.machine.state import MachineState
 from neumann.store.compaction import (
     FAN,
     INPUTS_MAX,
+    PURGE_BYTES_PER_TOMBSTONE,
+    PURGE_LEVEL,
     TIER_BYTES_MIN,
     choose,
     drops_tombstones,
@@ -71,6 +74,42 @@ def test_tombstones_go_only_with_the_oldest_table() -> None:
     assert drops_tombstones(manifest._replace(compaction=choose(manifest)))
     manifest = tables(*[SMALL] * FAN, LARGE)
     assert not drops_tombstones(manifest._replace(compaction=choose(manifest)))
+
+
+def with_tombstones(*counts, level=PURGE_LEVEL, row_bytes=100):
+    """A manifest with tables of (rows, tombstones among them), newest first."""
+    refs = [
+        table(number, rows * row_bytes)._replace(rows=rows, tombstones=tombstones)
+        for number, (rows, tombstones) in enumerate(counts)
+    ]
+    return manifest_of(*refs, index=9)._replace(feature_level=level)
+
+
+@pytest.mark.parametrize(
+    ("counts", "inputs"),
+    [
+        ([], []),
+        ([(100, 0), (300, 0)], []),
+        ([(100, 99), (400, 0)], []),
+        ([(100, 100), (400, 0)], [0, 1]),
+        ([(1, 1)], [0]),
+        ([(10, 10)] * (INPUTS_MAX + 5), range(5, INPUTS_MAX + 5)),
+    ],
+)
+def test_all_tables_are_merged_once_a_fifth_of_their_rows_are_tombstones(counts, inputs):
+    manifest = with_tombstones(*counts)
+    assert chosen(manifest) == list(inputs)
+    if inputs:
+        assert drops_tombstones(manifest._replace(compaction=choose(manifest)))
+
+
+def test_tombstones_trigger_no_merge_while_a_member_may_run_an_older_release():
+    assert chosen(with_tombstones((100, 100), (100, 0), level=PURGE_LEVEL - 1)) == []
+
+
+def test_few_tombstones_do_not_rewrite_many_bytes():
+    assert chosen(with_tombstones((9, 9), (9, 0), row_bytes=PURGE_BYTES_PER_TOMBSTONE // 2)) == [0, 1]
+    assert chosen(with_tombstones((9, 9), (9, 0), row_bytes=PURGE_BYTES_PER_TOMBSTONE)) == []
 
 
 def test_install_puts_the_output_in_the_inputs_place() -> None:
@@ -139,3 +178,27 @@ def test_tables_stay_few_and_rows_are_rewritten_seldom() -> None:
         tables_max = max(tables_max, len(manifest.tables))
     assert tables_max <= INPUTS_MAX
     assert rewritten <= 4 * written
+
+
+def test_the_bytes_merged_for_a_job_of_a_queue_at_most_double_with_ten_times_the_jobs():
+    """Each job leaves a row of 100 bytes and a tombstone of 30. A snapshot follows every 3,333 jobs."""
+    manifest, jobs, merged_bytes, per_job = with_tombstones(), 3333, 0, []
+
+    def of(number, rows, tombstones):
+        return table(number, rows * 100 + tombstones * 30)._replace(
+            rows=rows + tombstones, tombstones=tombstones
+        )
+
+    for snapshot in range(1, 351):
+        placed = manifest.tables
+        if compaction := manifest.compaction:
+            inputs = [ref for ref in placed if ref.digest in compaction.inputs]
+            rows, tombstones = sum(ref.rows for ref in inputs), sum(ref.tombstones for ref in inputs)
+            output = of(2 * snapshot, rows - tombstones, 0 if drops_tombstones(manifest) else tombstones)
+            merged_bytes += output.raw_bytes
+            placed = install(placed, compaction, output)
+        manifest = manifest._replace(tables=(of(2 * snapshot + 1, jobs, jobs), *placed), compaction=None)
+        manifest = manifest._replace(compaction=choose(manifest))
+        per_job.append(merged_bytes / (snapshot * jobs))
+    # The figure jumps at each full merge, so compare means around 100,000 jobs and 1,000,000.
+    assert mean(per_job[250:350]) <= 2 * mean(per_job[25:35])
