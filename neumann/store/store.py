@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 from neumann.env import Disk
@@ -23,9 +24,10 @@ from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.table import Version, print_of
 from neumann.store.cache import BlockCache, RowCache
+from neumann.store.deleted import DeletedRanges
 from neumann.store.memtable import FrozenMemtable, Memtable
 from neumann.store.table_reader import COLD, PeekResult, Table
-from neumann.store.view import View
+from neumann.store.view import Skipping, View
 
 
 class _Places(NamedTuple):
@@ -43,6 +45,8 @@ class Store:
         self.cache = BlockCache(cache_bytes_max - cache_bytes_max // 4)
         self.rows = RowCache(cache_bytes_max // 4)
         self._disk = disk
+        self._deleted = DeletedRanges()
+        self._table_ends = (manifest.point.index,) * len(manifest.tables)
         self._places = _Places(Memtable(manifest.point), (), ())
 
     @classmethod
@@ -148,7 +152,8 @@ class Store:
         It copies the active memtable: some 50 us for 10,000 rows.
         """
         active, frozen, tables = self._places
-        return View(active.rows.copy(), frozen, tables)
+        skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
+        return View(active.rows.copy(), frozen, tables, skipping)
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""
@@ -195,7 +200,17 @@ class Store:
                 self.rows.forget(one.rows if one.is_read else None)
         waiting = tuple(one for one in frozen if one.point.index > manifest.point.index)
         self._places = _Places(active, waiting, opened)
+        self._table_ends = self._ends_of(manifest, frozen)
         self.manifest = manifest
+
+    def _ends_of(self, manifest: Manifest, frozen: Sequence[FrozenMemtable]) -> tuple[int, ...]:
+        """Skipping.table_ends for the next manifest. Only its newest file can hold the last flush, so the
+        output of a merge below it ends where that flush begins, or earlier."""
+        index = manifest.point.index
+        before_flush = next((one.first.index for one in frozen if one.point.index == index), index)
+        known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
+        ends = (known.get(ref, before_flush if older else index) for older, ref in enumerate(manifest.tables))
+        return tuple(accumulate(ends, min))
 
     def collect(self, keep: Collection[bytes]) -> list[str]:
         """Unlink the table files that are not in the manifest or in `keep` (digests); return their names.

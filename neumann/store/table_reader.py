@@ -113,6 +113,8 @@ class Table:
         """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
         runs themselves descend. Blocks that this reads do not displace others in the cache."""
         assert blocks_at_once > 0
+        if start > self._index.last_key:
+            return
         first = max(bisect_right(self._first_keys, start) - 1, 0)
         end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
         for number in range(first, end, blocks_at_once):

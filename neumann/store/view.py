@@ -10,12 +10,14 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from typing import NamedTuple
 
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import split_row_key, table_end
 from neumann.format.table import Columns, Version, content_bytes, print_of
+from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, sorted_columns
-from neumann.store.merge import BLOCKS_AT_ONCE, merge
+from neumann.store.merge import BLOCKS_AT_ONCE, merge, without_tombstones
 from neumann.store.table_reader import Table
 
 _MEMTABLE_RUN_ROWS = 512
@@ -23,15 +25,34 @@ _SHORT_SCAN_ROWS = 1000
 """Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
 
 
+class Skipping(NamedTuple):
+    """What a view of a live store needs to skip deleted ranges (deleted.py).
+
+    The view includes every entry up to `as_of`. `table_ends` has, for each table file, an index that none of
+    its entries exceeds; it never rises from a newer file to an older one. `known` are the ranges that earlier
+    views found, and `found` takes those of this one.
+    """
+
+    as_of: int
+    table_ends: Sequence[int]
+    known: Sequence[DeletedRange]
+    found: DeletedRanges
+
+
 class View:
     """Store.view makes one. To read a snapshot that is not live, make one from its tables alone."""
 
     def __init__(
-        self, newest: dict[str, Version], frozen: Sequence[FrozenMemtable], tables: Sequence[Table]
+        self,
+        newest: dict[str, Version],
+        frozen: Sequence[FrozenMemtable],
+        tables: Sequence[Table],
+        skipping: Skipping | None = None,
     ) -> None:
         self._newest = newest
         self._frozen = frozen
         self._tables = tables
+        self._skipping = skipping
 
     def get(self, row: str) -> Version | None:
         """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
@@ -67,11 +88,11 @@ class View:
         blocks_at_once = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_AT_ONCE
         found: list[tuple[str, Version]] = []
         for run in self._runs(start, stop, reverse, blocks_at_once):
-            if limit is not None and len(found) >= limit:
-                break
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = list(zip(run.keys, versions, strict=True))
             found.extend(reversed(rows) if reverse else rows)
+            if limit is not None and len(found) >= limit:
+                break
             if bytes_enough is not None:
                 value_bytes += sum(len(value) for value in run.values if value is not None)
                 if value_bytes > bytes_enough and len(found) > 1:
@@ -121,8 +142,54 @@ class View:
     def _runs(self, start: str, stop: str | None, reverse: bool, blocks_at_once: int) -> Iterator[Columns]:
         memtables = (self._newest_columns, *(frozen.columns for frozen in self._frozen))
         sources = [_memtable_runs(rows, start, stop, reverse) for rows in memtables if rows.keys]
-        sources += [table.chunks(start, stop, reverse, blocks_at_once) for table in self._tables]
-        return merge(sources, drop_tombstones=True, reverse=reverse)
+        skipping = self._skipping
+        if skipping is None:
+            sources += [table.chunks(start, stop, reverse, blocks_at_once) for table in self._tables]
+            return merge(sources, drop_tombstones=True, reverse=reverse)
+        deleted = sorted(known for known in skipping.known if known.stop > start)
+        for table, end in zip(self._tables, skipping.table_ends, strict=True):
+            parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
+            sources.append(_table_runs(table, parts, reverse, blocks_at_once))
+        runs = merge(sources, drop_tombstones=False, reverse=reverse)
+        return _live_runs(runs, start, stop, reverse, skipping)
+
+
+def _table_runs(
+    table: Table, parts: list[tuple[str, str | None]], reverse: bool, blocks_at_once: int
+) -> Iterator[Columns]:
+    for start, stop in reversed(parts) if reverse else parts:
+        yield from table.chunks(start, stop, reverse, blocks_at_once)
+
+
+def _live_runs(
+    runs: Iterator[Columns], start: str, stop: str | None, reverse: bool, skipping: Skipping
+) -> Iterator[Columns]:
+    """Drop the tombstones of a scan, and remember each long stretch that had nothing else.
+
+    `start` and `stop` close in on what the scan has not returned yet. `key + "\\0"` is the next key.
+    """
+    tombstones, highest = 0, ""
+
+    def remember(low: str, high: str | None) -> None:
+        if tombstones >= TOMBSTONES_MIN:
+            skipping.found.add(DeletedRange(low, highest + "\0" if high is None else high, skipping.as_of))
+
+    for run in runs:
+        live = without_tombstones(run)
+        highest = max(highest, run.keys[-1])
+        if not live.keys:
+            tombstones += len(run.keys)
+            continue
+        first, after = live.keys[0], live.keys[-1] + "\0"
+        if reverse:
+            remember(after, stop)
+            stop = first
+        else:
+            remember(start, first)
+            start = after
+        tombstones = 0
+        yield live
+    remember(start, stop)
 
 
 def _memtable_runs(rows: Columns, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:

@@ -1,0 +1,134 @@
+"""Scans skip deleted ranges: the results equal a dictionary's, and a queue's head costs the same at any age."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from neumann.env.disk import RealDisk
+from neumann.format.ids import LogPoint
+from neumann.format.special import Marker
+from neumann.machine.state import MachineState
+from neumann.store import compaction, jobs, view
+from neumann.store.store import Store
+from neumann.store.table_reader import Table
+from neumann.store.table_writer import write_table
+from tests.store.rows import in_order, live, manifest_of
+
+DISK = RealDisk()
+
+
+class Modeled:
+    """A store with real flushes and merges, beside a dictionary of what was written."""
+
+    def __init__(self, directory, level):
+        self.directory = str(directory)
+        self.store = Store.open(DISK, self.directory, manifest_of()._replace(feature_level=level), 1 << 20)
+        self.model = {}
+        self.frozen = []
+        self.index = 0
+
+    def write(self, keys, value):
+        self.index += 1
+        rows = dict.fromkeys(keys, (value, self.index, self.index))
+        self.store.active.rows.update(rows)
+        self.model.update(rows)
+
+    def freeze(self):
+        self.index += 1
+        self.frozen.append(self.store.freeze(LogPoint(self.index, 1, self.index), self.index))
+
+    def flush(self, install=True):
+        frozen, before = self.frozen.pop(0), self.store.manifest
+        flushed = write_table(DISK, self.directory, in_order(frozen.rows), before.block_bytes)
+        merged, marker = None, Marker(snapshot=True)
+        if install and before.compaction:
+            params = {
+                "directory": self.directory,
+                "block_bytes": before.block_bytes,
+                "inputs": [digest.hex() for digest in before.compaction.inputs],
+                "drop_tombstones": compaction.drops_tombstones(before),
+            }
+            merged = jobs.merge(DISK, params)["table"]
+            marker = marker._replace(compaction=before.compaction.chosen_index)
+        state = MachineState.from_manifest(before)
+        state.applied = frozen.point
+        self.store.adopt(compaction.next_manifest(before, state, marker, flushed, merged))
+
+    def snapshot(self):
+        self.freeze()
+        self.flush()
+
+
+def keys(table, numbers):
+    return [f"{table}\0{number:05}" for number in numbers]
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("seed", range(8))
+def test_scans_equal_the_model_while_ranges_are_deleted_and_refilled(tmp_path, monkeypatch, seed, level):
+    monkeypatch.setattr(view, "TOMBSTONES_MIN", 1)
+    monkeypatch.setattr(view, "_MEMTABLE_RUN_ROWS", 4)
+    rng, modeled = random.Random(seed), Modeled(tmp_path, level)
+    every, views = keys("t", range(150)), []
+    for _ in range(150):
+        first = rng.randrange(len(every))
+        span = every[first : first + rng.choice([1, 1, 10, 80])]
+        modeled.write(span, rng.choice([None, None, b"v"]))
+        if rng.random() < 0.4:
+            modeled.freeze()
+        while modeled.frozen and rng.random() < 0.5:
+            modeled.flush(install=rng.random() < 0.5)
+        views.append((modeled.store.view(), live(modeled.model)))
+        for seen, rows in (views[-1], views[-1], rng.choice(views)):  # an old view reports ranges late
+            start, stop = rng.choice(["", rng.choice(every)]), rng.choice([None, "u", rng.choice(every)])
+            expected = [row for row in rows if start <= row[0] and (stop is None or row[0] < stop)]
+            limit, reverse = rng.choice([None, 1, 2, 20]), rng.random() < 0.5
+            assert seen.scan(start, stop, limit, reverse) == (expected[::-1] if reverse else expected)[:limit]
+    assert modeled.store._deleted.known, "no range was found, so nothing was skipped"
+
+
+@pytest.fixture
+def blocks_read(monkeypatch):
+    read, decode = [], Table._decode
+
+    def counted(self, stored, number):
+        read.append(number)
+        return decode(self, stored, number)
+
+    monkeypatch.setattr(Table, "_decode", counted)
+    return read
+
+
+@pytest.mark.parametrize("reverse", [False, True], ids=["queue", "stack"])
+@pytest.mark.parametrize("stuck", [False, True], ids=["flowing", "one job is stuck"])
+def test_the_head_of_a_queue_costs_the_same_at_any_age(tmp_path, blocks_read, reverse, stuck):
+    """At level 2 the tombstones stay, and each job is deleted a snapshot after it was added."""
+    modeled, step, costs = Modeled(tmp_path, level=2), 300, []
+    modeled.write(keys("archive", range(9)), b"v" * 600_000)  # too large for the lowest tier
+    order = range(99_999, 0, -1) if reverse else range(99_999)
+    modeled.write(keys("waiting", order[:1] if stuck else []), b"v")
+    for done in range(1, 30 * step, step):
+        modeled.write(keys("waiting", order[done : done + step]), b"v")
+        modeled.snapshot()
+        modeled.write(keys("waiting", order[max(1, done - step) : done]), None)
+        blocks_read.clear()
+        head = modeled.store.view().scan("waiting\0", "waiting\1", 2, reverse)
+        costs.append(len(blocks_read))
+        expected = [order[0], order[done]] if stuck else order[done : done + 2]
+        assert [key for key, _ in head] == keys("waiting", expected)
+    assert max(costs[-10:]) <= 1.5 * max(costs[:5]), costs
+
+
+def test_deleted_rows_leave_the_store_within_two_snapshots(tmp_path):
+    modeled = Modeled(tmp_path, level=3)
+    modeled.write(keys("kept", range(100)), b"v")
+    for value in (b"v", None):
+        for first in range(0, 3000, 100):
+            modeled.write(keys("t", range(first, first + 100)), value)
+            modeled.snapshot()
+    modeled.snapshot()
+    modeled.snapshot()
+    assert sum(table.rows for table in modeled.store.manifest.tables) < 200
+    assert modeled.store.view().scan() == live(modeled.model)
