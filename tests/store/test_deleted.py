@@ -1,4 +1,4 @@
-"""Scans skip deleted ranges: the results equal a dictionary's, and a queue's head costs the same at any age."""
+"""Scans skip deleted ranges: results equal a dictionary's, and a queue's head costs the same at any age."""
 
 from __future__ import annotations
 
