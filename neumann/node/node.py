@@ -49,9 +49,9 @@ class Node:
         self._tail_lane = host.env.lane("tail")
         self.counts = SnapshotCounts(host)
         self._restore_points = RestorePoints(host.env)
-        self.scans = Scans(host.env.lane("scan"), self._reads)
+        self.scans = Scans(host.env, self._reads)
         self.watching = Watching(self._reads, host.config.limits)
-        self._queries = Queries(host.config.limits, host.env.clock, host.env.lane("query"), self._reads)
+        self._queries = Queries(host.config.limits, host.env, self._reads)
         self.admin = Admin(host, self._leader_calls, self.scans, self.counts, self._restore_points)
 
     @classmethod

@@ -1,7 +1,8 @@
 """Reads of this node's own rows: scans, lists of tables, exact counts, the content digest, and SQL.
 
 Each read sees all rows at one index, because it uses one immutable view of the store. A linearizable read
-waits for a barrier first. Rows are read in a lane, so the event loop goes on meanwhile.
+waits for a barrier first. Rows are read in worker threads (lanes), so the event loop continues.
+Scans, counts and SQL statements use separate ones, so a short read never queues behind a long one.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from itertools import accumulate
 from typing import Any, NamedTuple, TypeVar
 
 from neumann.config import LimitsConfig
-from neumann.env import Clock, Lane
+from neumann.env import Clock, Env, Lane
 from neumann.env.settled import settled
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR, prefix_end, row_key, split_row_key, table_end
@@ -29,6 +30,8 @@ _T = TypeVar("_T")
 _LIMIT_MAX = 10_000
 _PAGE_BYTES = 8 * 1024 * 1024
 """A page has to fit in one RPC message (limits.RPC_MESSAGE_BYTES_MAX)."""
+QUERIES_MAX = 4
+"""SQL statements that run concurrently. More would only multiply memory use and contend for the GIL."""
 
 
 class ScanPage(NamedTuple):
@@ -72,8 +75,9 @@ class LocalReads:
 class Scans:
     """Scans, lists of tables and counts."""
 
-    def __init__(self, lane: Lane, reads: LocalReads) -> None:
-        self._lane = lane
+    def __init__(self, env: Env, reads: LocalReads) -> None:
+        self._lane = env.lane("scan")
+        self._count_lane = env.lane("count")
         self._reads = reads
         self._counted: tuple[int, int, bytes] | None = None
 
@@ -104,7 +108,7 @@ class Scans:
         low = row_key(table, max(start, prefix))
         high = _upper(table, stop, prefix)
         view = await self._view(stale)
-        rows = await self._read(lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES))
+        rows = await self._read(self._lane, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES))
         count = min(limit, _fitting(rows))
         found = [(split_row_key(row)[1], v[0], v[1], v[2]) for row, v in rows[:count]]
         cursor = ""
@@ -115,7 +119,7 @@ class Scans:
     async def tables(self, stale: bool) -> list[str]:
         """See Node.tables. It costs one seek a table."""
         view = await self._view(stale)
-        return list(await self._read(view.tables))
+        return list(await self._read(self._lane, view.tables))
 
     async def count(self) -> tuple[int, bytes]:
         """(live rows, content digest) of the current state; counted again only after another entry was
@@ -124,7 +128,7 @@ class Scans:
         index = replica.applier.applied_index
         if self._counted is None or self._counted[0] != index:
             view = replica.store.view()
-            rows, digest = await self._read(lambda: (view.count(), view.content_digest()))
+            rows, digest = await self._read(self._count_lane, lambda: (view.count(), view.content_digest()))
             self._counted = (index, rows, digest)
         return self._counted[1], self._counted[2]
 
@@ -153,12 +157,13 @@ class Scans:
         return self._counted[1] if self._counted is not None else None
 
     def close(self) -> None:
-        """End the lane."""
+        """End the lanes."""
         self._lane.close()
+        self._count_lane.close()
 
-    async def _read(self, work: Callable[[], Any]) -> Any:
-        """Read in the lane. A damaged table is first repaired from a peer, if possible."""
-        return await self._reads.replica().repair.read_with_repair(lambda: self._lane.run(work))
+    async def _read(self, lane: Lane, work: Callable[[], Any]) -> Any:
+        """Read in a lane. A corrupt table file is first repaired from a peer, if possible."""
+        return await self._reads.replica().repair.read_with_repair(lambda: lane.run(work))
 
     async def _view(self, stale: bool) -> Any:
         if not stale:
@@ -181,25 +186,19 @@ def _upper(table: str, stop: str, prefix: str) -> str:
 
 
 class Queries:
-    """SQL, one statement at a time.
+    """Runs up to QUERIES_MAX SQL statements concurrently.
 
-    A statement that waits for another one holds no view yet, but its time already runs. A statement ends when
-    its caller goes away or the node stops.
+    A queued statement holds no view yet, but its time limit already runs. A statement ends when its caller
+    disconnects or the node stops.
     """
 
-    def __init__(
-        self,
-        limits: LimitsConfig,
-        clock: Clock,
-        lane: Lane,
-        reads: LocalReads,
-    ) -> None:
+    def __init__(self, limits: LimitsConfig, env: Env, reads: LocalReads) -> None:
         self._limits = limits
-        self._clock = clock
-        self._lane = lane
+        self._clock = env.clock
         self._reads = reads
-        self._one_at_a_time = asyncio.Lock()
-        self._running: _Watch | None = None
+        self._lanes = [env.lane(f"query {number}") for number in range(QUERIES_MAX)]
+        self._slots = asyncio.Semaphore(QUERIES_MAX)
+        self._running: dict[Lane, _Deadline] = {}
 
     async def run(
         self, sql: str, params: Params, stale: bool, rows_max: int | None, timeout_s: float | None
@@ -214,38 +213,41 @@ class Queries:
         deadline = loop.time() + limit_s
         try:
             async with asyncio.timeout_at(deadline):
-                await self._one_at_a_time.acquire()
+                await self._slots.acquire()
         except TimeoutError:
             raise BackPressure(
                 f"other queries ran for {limit_s:g} s before this one", remedy="try again"
             ) from None
-        watch = self._running = _Watch(self._clock, deadline - loop.time(), limit_s)
+        lane = next(lane for lane in self._lanes if lane not in self._running)
+        limit = self._running[lane] = _Deadline(self._clock, deadline - loop.time(), limit_s)
         try:
             if not stale:
                 await self._reads.barrier(limit_s)
             replica = self._reads.replica()
             view, index = replica.store.view(), replica.applier.applied_index
             result: QueryResult = await replica.repair.read_with_repair(
-                lambda: self._lane.run(
-                    lambda: statement.run(view, index, sql, params, rows_max=rows_max, check=watch.check)
+                lambda: lane.run(
+                    lambda: statement.run(view, index, sql, params, rows_max=rows_max, check=limit.check)
                 )
             )
             return result
         finally:
-            watch.given_up = True
-            self._one_at_a_time.release()
+            limit.given_up = True
+            del self._running[lane]
+            self._slots.release()
 
     def give_up(self) -> None:
-        """End the running statement, because the node stops."""
-        if self._running is not None:
-            self._running.given_up = True
+        """End the running statements, because the node stops."""
+        for limit in self._running.values():
+            limit.given_up = True
 
     def close(self) -> None:
-        """End the lane."""
-        self._lane.close()
+        """End the lanes."""
+        for lane in self._lanes:
+            lane.close()
 
 
-class _Watch:
+class _Deadline:
     """Ends a statement early. The event loop sets `given_up`, and the lane calls `check`."""
 
     def __init__(self, clock: Clock, left_s: float, limit_s: float) -> None:
@@ -257,7 +259,7 @@ class _Watch:
     def check(self) -> None:
         """Unavailable after `given_up`, TooLarge when the time is over."""
         if self.given_up:
-            raise Unavailable("the query was ended: nobody waits for it, or the node stops")
+            raise Unavailable("the query was cancelled: its caller is gone, or the node stops")
         if self._clock.monotonic_ns() > self._end_ns:
             raise TooLarge(
                 f"the query takes longer than {self._limit_s:g} s",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,14 +15,16 @@ from neumann.config import LimitsConfig
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format import command
 from neumann.node.node import Node
+from neumann.node.queries import QUERIES_MAX
 from neumann.query.statement import QueryResult
+from neumann.store.view import View
 from tests.node.nodes import cluster, config_of, one_node, put, until
 
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 
 
 def is_running(node: Node) -> bool:
-    return node._queries._one_at_a_time.locked()
+    return bool(node._queries._running)
 
 
 async def test_a_query_sees_what_was_acknowledged_on_every_node(tmp_path: Path) -> None:
@@ -81,16 +84,43 @@ async def test_a_query_times_out_and_does_not_block_the_event_loop(tmp_path: Pat
         assert (await node.query("SELECT n FROM t")).rows == [(1,)]
 
 
-async def test_a_query_waits_for_the_one_before_it_within_its_time(tmp_path: Path) -> None:
+async def test_short_reads_do_not_wait_for_stats_or_a_long_query(tmp_path, monkeypatch):
+    counting, release, count = threading.Event(), threading.Event(), View.count
+
+    def slow_count(view):
+        counting.set()
+        release.wait()
+        return count(view)
+
+    monkeypatch.setattr(View, "count", slow_count)
     async with one_node(config_of(tmp_path)) as node:
-        first = asyncio.create_task(node.query(ENDLESS))
-        await until(lambda: is_running(node), "the query runs")
+        await node.write(put("k", {"n": 1}))
+        stats, query = asyncio.create_task(node.scans.stats()), asyncio.create_task(node.query(ENDLESS))
+        try:
+            await until(lambda: counting.is_set() and is_running(node), "both run")
+            async with asyncio.timeout(15):  # half the time limit of the long query
+                assert len((await node.scan("t")).rows) == 1
+                assert await node.tables() == ["t"]
+                assert (await node.query("SELECT n FROM t")).rows == [(1,)]
+            assert not stats.done() and not query.done()
+        finally:
+            release.set()
+            query.cancel()
+        assert (await stats)["total_entries"] == 1
+
+
+async def test_a_query_waits_for_a_free_slot_within_its_time(tmp_path: Path) -> None:
+    async with one_node(config_of(tmp_path)) as node:
+        first, *others = (asyncio.create_task(node.query(ENDLESS)) for _ in range(QUERIES_MAX))
+        await until(lambda: len(node._queries._running) == QUERIES_MAX, "the queries run")
         with pytest.raises(BackPressure, match="other queries ran"):
             await node.query("SELECT 1", timeout_s=0.1)
         second = asyncio.create_task(node.query("SELECT 1"))
         first.cancel()
         async with asyncio.timeout(15):  # half the time limit of the first query, so that one was cancelled
             assert (await second).rows == [(1,)]
+        for other in others:
+            other.cancel()
 
 
 async def test_a_node_that_stops_ends_its_query(tmp_path: Path) -> None:
