@@ -111,6 +111,12 @@ class WalConfig:
         least=4 * KIB,
     )
     retain_entries: int = setting(100_000, "newest entries that the log keeps for slow peers", least=0)
+    retain_bytes_max: int = setting(
+        256 * MIB,
+        "caps retain_entries; log that the archive, a snapshot, a pause or a watch needs is kept regardless",
+        size=True,
+        least=16 * MIB,
+    )
     archive_command: str = setting(
         "",
         "shell command that archives a file; %p is its path, %f its name, %% a percent sign; never displayed",
@@ -154,7 +160,9 @@ class SnapshotConfig:
     interval_bytes: int = setting(64 * MIB, "bytes of log between two snapshots", size=True, least=4 * KIB)
     interval_s: float = setting(3600.0, "seconds until the next snapshot, if there are new entries")
     publish_interval_s: float = setting(
-        60.0, "seconds between published snapshots that nobody asked for", least=0
+        60.0,
+        "seconds between automatic published snapshots; less once the log exceeds retain_bytes_max",
+        least=0,
     )
     keep_newest: int = setting(3, "published snapshots to keep, whatever their age", reload=True)
     keep_hourly_days: int = setting(

@@ -112,6 +112,7 @@ class Duties:
             due_ns = self._context.config.snapshot.publish_interval_s * _SECOND_NS
             published_ns = max(self._publish_ns, self._snapshots.published_ns)
             is_due = self._clock.monotonic_ns() - published_ns >= due_ns or self._snapshots.published is None
+            is_due = is_due or self._unpublished_bytes() > self._context.config.wal.retain_bytes_max
             publish = Publish.ASKED if asked else Publish.PERIODIC if is_due else Publish.NO
         paused = self._state.pause is not None
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
@@ -136,6 +137,11 @@ class Duties:
             self._sealed_ns = now
         self._marker_index = self._proposer.propose_now(marker)
         return self._marker_index
+
+    def _unpublished_bytes(self) -> int:
+        """The log after the newest published snapshot. No node can drop it before another is published."""
+        published = self._snapshots.published_index
+        return sum(one.bytes for one in self._context.wal.segments() if one.first_index > published)
 
     def _feature_level(self) -> int:
         """The cluster's feature level. It rises when all members support a higher one and were heard within

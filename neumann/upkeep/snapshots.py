@@ -23,7 +23,7 @@ from neumann.store.memtable import FrozenMemtable
 from neumann.upkeep.context import Context
 from neumann.upkeep.repair import Repair
 from neumann.wal import Drop
-from neumann.wal.retention import retain, unneeded_through
+from neumann.wal.retention import entries_within, retain, unneeded_through
 
 log = logging.getLogger(__name__)
 
@@ -295,7 +295,8 @@ class LogRetention:
         """Drop the log that no snapshot, archive or follower needs."""
         if self._is_kept():
             return
-        wal, keep = self._context.wal, self._context.config.wal.retain_entries
+        wal, limits = self._context.wal, self._context.config.wal
+        keep = min(limits.retain_entries, entries_within(wal.segments(), limits.retain_bytes_max))
         through = retain(wal.segments(), *self._needs(), retain_entries=keep)
         dropped = wal.drop_before(through) if through > wal.base.index else None
         if dropped is not None:

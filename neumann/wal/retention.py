@@ -6,6 +6,20 @@ from collections.abc import Sequence
 
 from neumann.wal.segment import SegmentInfo
 
+RECENT_BYTES = 16 * 1024 * 1024
+"""The byte limit never cuts into this much of the newest log, which is the history of watches."""
+
+
+def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
+    """How many of the newest entries fit into `bytes_max`, in whole segments. More if those segments hold
+    less than RECENT_BYTES."""
+    kept_bytes, first_index = 0, segments[-1].last_index + 1
+    for segment in reversed(segments):
+        if kept_bytes >= RECENT_BYTES and kept_bytes + segment.bytes > bytes_max:
+            break
+        kept_bytes, first_index = kept_bytes + segment.bytes, segment.first_index
+    return segments[-1].last_index + 1 - first_index
+
 
 def unneeded_through(snapshot_index: int, archived_through: int | None) -> int:
     """The index up to which nobody needs this node's log. Up to there the newest published snapshot covers it

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from neumann.config import SnapshotConfig
 from neumann.env import File
 from neumann.env.disk import RealDisk
 from neumann.replica import archiving
@@ -41,6 +43,37 @@ async def test_nothing_is_dropped_while_archiving_is_being_switched_on(
         reached = replica.applier.applied_index
         await until(lambda: replica.state.archiving.through >= reached - 1, "all of it is archived")
         assert len(list((tmp_path / "archive").glob("*.wal"))) == 3
+
+
+MIB = 1024 * 1024
+
+
+@pytest.mark.parametrize("archive_works", [True, False])
+async def test_the_byte_limit_caps_the_log_unless_the_archive_needs_it(tmp_path, archive_works):
+    """No snapshot is requested, and none is due for publication by time."""
+    config = config_of(
+        tmp_path,
+        retain_bytes_max=20 * MIB,
+        segment_bytes_max=2 * MIB,
+        archive_command="true" if archive_works else "false",
+    )
+    snapshots = SnapshotConfig(interval_bytes=2 * MIB, publish_interval_s=3600.0)
+    async with one_node(replace(config, snapshot=snapshots)) as node:
+        replica = node.replica
+        for _ in range(60):
+            await node.write(put("one", b"v" * 1_000_000))
+            await until(lambda: not replica.snapshots.in_progress, "the snapshot is taken")
+            if archive_works:
+                await until(
+                    lambda: replica.state.archiving.through >= replica.snapshots.published_index, "archived"
+                )
+        log_bytes = sum(segment.bytes for segment in replica.wal.segments())
+        assert replica.wal.base.index <= replica.snapshots.published_index
+        if archive_works:
+            assert replica.wal.base.index <= replica.state.archiving.through
+            assert 16 * MIB <= log_bytes < 44 * MIB
+        else:
+            assert replica.wal.base.index == 0 and log_bytes > 60_000_000
 
 
 class _NoHistory(RealDisk):
