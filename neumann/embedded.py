@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Any, Self
 
 from neumann.client import Store, arguments
-from neumann.client.watch import WATCH_S
 from neumann.config import Config, NodeConfig
 from neumann.errors import Unavailable
 from neumann.format import command
@@ -49,8 +48,12 @@ class EmbeddedStore(Store):
     async def close(self) -> None:
         """Stop the node. Every acknowledged write is on disk already."""
         if self._node is not None:
-            node, self._node = self._own_node(), None
-            await node.stop()
+            node = self._own_node()
+            try:
+                await self._background.drain()
+            finally:
+                self._node = None
+                await node.stop()
 
     @property
     def node(self) -> Node:
@@ -69,6 +72,8 @@ class EmbeddedStore(Store):
 
     async def write(self, raw: bytes) -> int:
         """Commit one encoded command (format/command.py); returns its index."""
+        if self._starting_watches:
+            await self._await_watches()
         return index_of(*await self._own_node().write(raw))
 
     async def tables(self, *, stale: bool = False) -> list[str]:
@@ -86,6 +91,12 @@ class EmbeddedStore(Store):
     async def _commit(self, plain: command.Command) -> int:
         return await self.write(command.encode(plain))
 
+    async def _commit_urgently(self, plain: command.Command) -> int:
+        node, raw = self._own_node(), command.encode(plain)
+        if node.replica is None or not node.replica.leads:
+            return index_of(*await node.write(raw))
+        return index_of(*await node.replica.proposer.submit_first(raw))
+
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         return await self._own_node().get(table, key, stale)
 
@@ -96,8 +107,10 @@ class EmbeddedStore(Store):
             table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
         )
 
-    async def _changes(self, table: str, prefix: str, since: int | None) -> tuple[Sequence[Any], int]:
-        return await self._own_node().watching.read(table, prefix, since, WATCH_S)
+    async def _changes(
+        self, table: str, prefix: str, since: int | None, wait_s: float
+    ) -> tuple[Sequence[Any], int]:
+        return await self._own_node().watching.read(table, prefix, since, wait_s)
 
     async def _feature_level(self) -> int:
         return self._own_node().feature_level

@@ -70,7 +70,7 @@ class Compacted(NeumannError):
 
 
 class LockLost(NeumannError):
-    """A lock could not be renewed in time, so another program may hold it now."""
+    """A lock expired or was deleted while its block ran, so another client may have held it."""
 
     code, exit_code, http_status = "lock_lost", 9, 409
 
@@ -79,6 +79,7 @@ class ConditionFailed(NeumannError):
     """The row does not match the condition of a conditional write. Nothing was written."""
 
     code, exit_code, http_status = "condition", 9, 412
+    index = 0  # of the log entry, if known; the queue of a lock orders its waiters by it
 
 
 class Unavailable(NeumannError):
@@ -134,6 +135,12 @@ class InUse(NeumannError):
     """A lock, a port or a running cluster is in the way."""
 
     code, exit_code, http_status = "in_use", 7, 409
+
+
+class LockTimeout(InUse, TimeoutError):
+    """A lock was not acquired within `wait_s`. It is also a TimeoutError."""
+
+    code = "lock_timeout"
 
 
 class WrongHistory(NeumannError):

@@ -6,7 +6,8 @@ session.py  makes it safe to repeat a write
 link.py     one connection
 rows.py     rows and operations
 watch.py    watches
-locks.py    locks
+locks.py    locks; lock_queue.py has their waiters, urgent.py their connection
+background.py  work that outlives a call
 blocking.py locks and watches for neumann.sync
 store.py    the base of this store and of the embedded one
 """

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from neumann.client.locks import Held
+from neumann.client.locks import Held, Lock
 from neumann.client.store import Store
 from neumann.client.watch import Change
+from neumann.errors import Unavailable
 
 T = TypeVar("T")
 
@@ -21,22 +22,33 @@ class LocksAndWatches:
     def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
     ) -> Iterator[Change]:
-        """Each put and delete in a table, once and in order; see neumann.Store.watch. Waits for the next
-        one."""
+        """Each put and delete in a table, once and in order; see neumann.Store.watch.
+
+        The watch starts before this call returns. Iterating blocks until the next change."""
         changes = self._store.watch(table, prefix=prefix, since=since, with_rows=with_rows)
-        while (change := self._run(_next(changes))) is not None:
-            yield change
+        if since is None:
+            self._run(self._store._await_watches())
+        return self._iterate(changes)
 
     @contextmanager
-    def lock(self, name: str, *, ttl: float = 10.0) -> Iterator[Held]:
-        """See neumann.Store.lock. Nobody can interrupt this thread: if the lock is lost, the end of the block
-        raises LockLost."""
-        lock = self._store.lock(name, ttl=ttl)
-        held = self._run(lock.__aenter__())
+    def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
+        """A cluster-wide lock; see neumann.Store.lock.
+
+        A thread cannot be interrupted, so if the lock is lost, the end of the block raises LockLost."""
+        lock = Lock(self._store, name, ttl, wait_s)
         try:
-            yield held
-        finally:
-            self._run(lock.__aexit__(None, None, None))
+            yield self._run(lock.acquire())
+        except BaseException:  # also a KeyboardInterrupt just after the lock was acquired
+            if not lock.is_inherited:
+                with suppress(Unavailable):  # the store was closed, and the lock expires
+                    self._run(lock.release(check=False))
+            raise
+        if not lock.is_inherited:
+            self._run(lock.release(check=True))
+
+    def _iterate(self, changes: AsyncIterator[Change]) -> Iterator[Change]:
+        while (change := self._run(_next(changes))) is not None:
+            yield change
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the store's event loop and wait for it. An interrupt cancels it."""

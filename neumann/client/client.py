@@ -27,6 +27,7 @@ from neumann.client import arguments
 from neumann.client.contact import Cluster, Contact
 from neumann.client.session import Session
 from neumann.client.store import Store
+from neumann.client.urgent import UrgentContact
 from neumann.client.watch import WATCH_S
 from neumann.config import split_address
 from neumann.env.tls import Credentials
@@ -60,6 +61,7 @@ class Client(Store):
         self._cluster = Cluster(list(addresses), credentials=credentials or Credentials())
         self._timeout_s = arguments.seconds("timeout_s", timeout_s)
         self._contacts: list[Contact] = []
+        self._urgent: dict[Contact, UrgentContact] = {}
         self._level = 1
 
     @property
@@ -90,7 +92,13 @@ class Client(Store):
 
     async def close(self) -> None:
         """Close the connections of this event loop."""
-        self._here().close()
+        contact = self._here()
+        try:
+            await self._background.drain()
+        finally:
+            contact.close()
+            if urgent := self._urgent.pop(contact, None):
+                urgent.close()
 
     def _here(self) -> Contact:
         """The contact of the running event loop."""
@@ -99,6 +107,7 @@ class Client(Store):
             if contact.loop is loop:
                 return contact
         self._contacts = [one for one in self._contacts if not one.loop.is_closed()]
+        self._urgent = {one: its for one, its in self._urgent.items() if not one.loop.is_closed()}
         self._contacts.append(Contact(self._cluster, self._timeout_s))
         return self._contacts[-1]
 
@@ -106,6 +115,7 @@ class Client(Store):
         """Commit one encoded command (format/command.py), in its own session if it has one. Returns its
         index."""
         plain = command.decode(raw)
+        await self._await_watches()
         if plain[4] or plain[5]:
             (index, outcome), _ = await self._until_known(raw, self._deadline())
             return index_of(index, outcome)
@@ -143,9 +153,11 @@ class Client(Store):
             self._level = hello.get("feature_level", 1)
         return self._level
 
-    async def _changes(self, table: str, prefix: str, since: int | None) -> tuple[Sequence[Any], int]:
+    async def _changes(
+        self, table: str, prefix: str, since: int | None, wait_s: float
+    ) -> tuple[Sequence[Any], int]:
         """A watcher waits at the server, so it takes no turn from other calls."""
-        wait_s = min(WATCH_S, self._timeout_s / 3)
+        wait_s = min(wait_s, WATCH_S, self._timeout_s / 3)
         asked = (table, prefix, since, wait_s, self.timeline or "")
         changes, through = await self._ask(
             self._here(), "watch", asked, self._deadline(), repeatable=True, attempt_s=wait_s + _ATTEMPT_S
@@ -174,6 +186,12 @@ class Client(Store):
                 contact.session = None
             if outcome != Outcome.SESSION_EXPIRED or was_open:
                 return index_of(index, outcome)
+
+    async def _commit_urgently(self, plain: Command) -> int:
+        contact = self._here()
+        if contact not in self._urgent:
+            self._urgent[contact] = UrgentContact(self._cluster, self._timeout_s)
+        return index_of(*await self._urgent[contact].write(command.encode(plain)))
 
     async def _open_session(self, contact: Contact, begun_s: float) -> Session:
         async with contact.opening:

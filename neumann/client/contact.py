@@ -10,6 +10,7 @@ for the leader again from time to time, in the background.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -38,6 +39,7 @@ class Cluster:
     cluster_id: bytes | None = None
     timeline: str | None = None
     credentials: Credentials = field(default_factory=Credentials)
+    members: Sequence[str] = ()
 
     def greeting(self) -> tuple[object, ...]:
         """The parameters of `hello`."""
@@ -186,5 +188,6 @@ class Contact:
                 return None
             raise
         cluster.cluster_id, cluster.timeline = answer["cluster_id"], answer["timeline"]
-        link.leads = answer["leader"] == answer["node_id"]
+        cluster.members = [one for one in answer["members"].values() if one]
+        link.leader, link.leads = answer["leader"], answer["leader"] == answer["node_id"]
         return link, answer

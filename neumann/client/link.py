@@ -16,12 +16,13 @@ from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 class Link(asyncio.Protocol):
     """Sends requests and gives each answer to the future of its request. `transport` is None while down.
 
-    `leads`: the server at the other end said that it leads.
+    `leads`: the server at the other end said that it leads. `leader`: the node that it named.
     """
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
         self.leads = False
+        self.leader = ""
         self._unpacker = rpc.new_unpacker()
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._outbox: list[bytes] = []

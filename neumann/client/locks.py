@@ -1,119 +1,217 @@
-"""Locks, on top of rows that expire: `async with db.lock("nightly", ttl=10) as held: ...`.
+"""Locks: `async with db.lock("nightly", ttl=10) as held: ...`.
 
-A lock is a row in the table `locks`. Whoever writes it while it is absent holds the lock; the revision of
-that write is the lock's number, and rises with each holder. The row expires, so a holder that dies loses the
-lock. A living one renews the time and leaves the row as it is. Those who wait watch the table.
+A lock is an expiring row in the table `locks`, held by the client that wrote it while it was absent
+(lock_queue.py). The revision of that write is the fencing token. The holder renews the expiry and leaves the
+row unchanged.
 
-A holder may have lost the lock before it notices, as after a long pause of its process. So writes that only
-the holder may do go into a batch with `held.check`: the cluster refuses them once somebody else has had the
-lock.
+The client counts its lease from when it sent the last successful request, and the cluster from when it
+applied that request, so the client's lease always ends first. A holder can still be suspended between
+checking its lease and writing. Only `held.check` protects against that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
-from neumann.client.rows import Check, Extend
+from neumann.client.lock_queue import Contender, persist, removal
+from neumann.client.rows import Check, Extend, batch_of
 from neumann.client.watch import Watchable
-from neumann.errors import (
-    BadInput,
-    Compacted,
-    ConditionFailed,
-    LockLost,
-    NeumannError,
-    OutcomeUnknown,
-    Unavailable,
-)
-from neumann.format.command import is_number
+from neumann.env.identity import process_id
+from neumann.errors import BadInput, ConditionFailed, LockLost, LockTimeout, NeumannError, OutcomeUnknown
+from neumann.format.command import LOCK_TABLE, is_number
 
-TABLE = "locks"
 TTL_S_MIN = 1.0
+_RENEW_RETRY_S = 0.1
+_RELEASE_S = 10.0
+"""How long the end of a block waits for the release. After that, the release continues in the background."""
+_CLEANUP_S = 0.5
+"""The same after an exception or a cancellation, which an unreachable cluster must not hold up."""
 
 
 class Held(NamedTuple):
-    """A lock that is held. `number` is above those of all earlier holders."""
+    """A held lock. `number` is its fencing token: higher than that of every earlier holder."""
 
     name: str
     number: int
 
     @property
     def check(self) -> Check:
-        """Put this into a batch: it is refused if somebody else has had the lock since."""
-        return Check(TABLE, self.name, if_revision=self.number)
+        """A condition for a batch, which then fails unless this holder still has the lock."""
+        return Check(LOCK_TABLE, self.name, if_revision=self.number)
+
+
+class Lock:
+    """One use of a lock: `acquire`, then `release`. `on_loss` is called if the lease ends in between."""
+
+    def __init__(self, store: Watchable, name: str, ttl: float, wait_s: float | None) -> None:
+        if not isinstance(name, str) or not name:
+            raise BadInput(f"invalid lock name {name!r}", remedy="use a non-empty string")
+        if not is_number(ttl) or not ttl >= TTL_S_MIN:
+            raise BadInput(f"invalid ttl {ttl!r}", remedy=f"give a number of seconds, at least {TTL_S_MIN:g}")
+        if wait_s is not None and not (is_number(wait_s) and wait_s >= 0):
+            raise BadInput(f"invalid wait_s {wait_s!r}", remedy="give a number of seconds, or None")
+        self.on_loss: Callable[[], object] = lambda: None
+        self.lost: LockLost | None = None
+        self._store = store
+        self._name = name
+        self._ttl = ttl
+        self._wait_s = wait_s
+        self._process = process_id()
+        self._number = 0
+        self._expires_s = 0.0
+        self._renewing: asyncio.Task[None] | None = None
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, which must leave its parent's lock alone."""
+        return process_id() != self._process
+
+    async def acquire(self) -> Held:
+        """Wait for the lock and start renewing it. After an exception, nothing is held."""
+        try:
+            async with asyncio.timeout(self._wait_s or None):
+                is_held = await self._contend()
+        except TimeoutError:
+            is_held = False
+        if not is_held:
+            text = f"the lock {self._name!r} was not acquired within {self._wait_s:g} s"
+            raise LockTimeout(text, remedy="try again later, or raise wait_s", detail={"name": self._name})
+        self._renewing = asyncio.create_task(self._keep_alive())
+        return Held(self._name, self._number)
+
+    async def release(self, *, check: bool) -> None:
+        """Release the lock, if it was acquired. With `check`, raise LockLost unless it was held until now."""
+        if self._renewing is None:
+            return
+        self._renewing.cancel()
+        self._renewing = None
+        loop = asyncio.get_running_loop()
+        if self.lost is None and loop.time() >= self._expires_s:  # the event loop was blocked
+            self.lost = self._expired(None)
+        was_gone: asyncio.Future[bool] = loop.create_future()
+        self._store._background.spawn(self._delete(was_gone))
+        wait_s = min(self._ttl, _RELEASE_S) if check and self.lost is None else _CLEANUP_S
+        await asyncio.wait([was_gone], timeout=wait_s)
+        if check and self.lost is not None:
+            raise self.lost
+        if check and was_gone.done() and was_gone.result():
+            raise self._gone()
+
+    async def _contend(self) -> bool:
+        loop = asyncio.get_running_loop()
+        while True:
+            contender = Contender(self._store, self._name, self._ttl)
+            try:
+                if (number := await contender.acquire(wait=self._wait_s != 0)) is None:
+                    return False
+                self._number, self._expires_s = number, contender.sent_s + self._ttl
+                if loop.time() >= self._expires_s - self._ttl / 2:  # the response was late
+                    await self._renew(loop.time() + self._ttl)
+                if loop.time() < self._expires_s:
+                    return True
+            except LockLost:
+                pass  # before the block began, so nothing has relied on the lock: contend again
+            except BaseException:
+                if not self.is_inherited:
+                    await self._withdraw(contender)
+                raise
+            await self._withdraw(contender)
+
+    async def _withdraw(self, contender: Contender) -> None:
+        await asyncio.wait([self._store._background.spawn(contender.withdraw())], timeout=_CLEANUP_S)
+
+    async def _keep_alive(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            while True:
+                await asyncio.sleep(self._expires_s - self._ttl * 2 / 3 - loop.time())
+                await self._renew(self._expires_s)
+        except LockLost as lost:
+            self.lost = lost
+            self.on_loss()
+
+    async def _renew(self, deadline_s: float) -> None:
+        """Extend the lease, retrying until the deadline. Raises LockLost."""
+        loop, cause = asyncio.get_running_loop(), None
+        renewal = batch_of([Extend(LOCK_TABLE, self._name, self._number, self._ttl)])
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s):
+                while (sent_s := loop.time()) < deadline_s:
+                    try:
+                        await self._store._commit_urgently(renewal)
+                    except ConditionFailed:
+                        raise self._gone() from None
+                    except NeumannError as error:
+                        cause = error
+                        await asyncio.sleep(_RENEW_RETRY_S)
+                    else:
+                        self._expires_s = sent_s + self._ttl
+                        return
+        raise self._expired(cause)
+
+    async def _delete(self, was_gone: asyncio.Future[bool]) -> None:
+        """Delete the row, with retries. `was_gone` is set as soon as the holder has no reason to wait."""
+        release = batch_of(removal(LOCK_TABLE, self._name, self._number))
+        may_be_done = False  # then a missing row proves nothing
+
+        def report(is_gone: bool) -> None:
+            if not was_gone.done():
+                was_gone.set_result(is_gone and not may_be_done)
+
+        async def attempt() -> None:
+            nonlocal may_be_done
+            try:
+                await self._store._await_watches()
+                await self._store._commit_urgently(release)
+                report(False)
+            except ConditionFailed:
+                report(True)
+            except OutcomeUnknown:
+                may_be_done = True
+                raise
+            except NeumannError:
+                if not was_gone.done():
+                    report(await self._is_gone())
+                raise
+
+        await persist(attempt, self._name, self._ttl)
+
+    async def _is_gone(self) -> bool:
+        """Whether a read shows the loss. Reads work while writes are refused."""
+        try:
+            row = await self._store.get(LOCK_TABLE, self._name)
+        except NeumannError:
+            return False  # the lease was valid when the block ended
+        return row is None or row.revision != self._number
+
+    def _gone(self) -> LockLost:
+        text = f"the lock {self._name!r} was lost: its row has expired, or was deleted or replaced"
+        return LockLost(text, detail={"name": self._name})
+
+    def _expired(self, cause: NeumannError | None) -> LockLost:
+        reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"
+        text = f"the lock {self._name!r} was lost: it was not renewed for {self._ttl:g} s: {reason}"
+        return LockLost(text, detail={"name": self._name})
 
 
 @asynccontextmanager
-async def hold(store: Watchable, name: str, ttl: float) -> AsyncIterator[Held]:
+async def hold(store: Watchable, name: str, ttl: float, wait_s: float | None) -> AsyncIterator[Held]:
     """See Store.lock."""
-    if not is_number(ttl) or not ttl >= TTL_S_MIN:
-        raise BadInput(
-            f"a lock can't have {ttl!r} s", remedy=f"give a number of seconds, from {TTL_S_MIN:g} on"
-        )
-    held, begun_s = await _take(store, name, ttl)
-    holder = asyncio.current_task()
+    lock, holder = Lock(store, name, ttl, wait_s), asyncio.current_task()
     assert holder is not None
-    cancels = holder.cancelling()
-    renewing = asyncio.create_task(_renew(store, held, ttl, begun_s, holder))
+    held = await lock.acquire()
+    lock.on_loss, cancels = holder.cancel, holder.cancelling()
+    error: BaseException | None = None
     try:
         yield held
-    except asyncio.CancelledError:
-        if not renewing.done() or holder.cancelling() > cancels + 1:  # somebody else cancels the block
-            raise
+    except BaseException as raised:
+        error = raised
+        raise
     finally:
-        is_lost = renewing.done()
-        renewing.cancel()
-        if is_lost:
-            holder.uncancel()
-        else:
-            with suppress(ConditionFailed, Unavailable, OutcomeUnknown):  # it expires by itself
-                await store.delete(TABLE, name, if_revision=held.number)
-    if is_lost:
-        raise LockLost(f"the lock {name} was lost: it could not be renewed for {ttl:g} s")
-
-
-async def _take(store: Watchable, name: str, ttl: float) -> tuple[Held, float]:
-    """Wait for the lock. Returns it, and a time before which it was not written."""
-    while True:
-        begun_s = asyncio.get_running_loop().time()
-        try:
-            number = await store.put(TABLE, name, {}, if_absent=True, expires_in=ttl)
-            return Held(name, number), begun_s
-        except ConditionFailed:
-            with suppress(Compacted):
-                await _wait_until_free(store, name)
-
-
-async def _wait_until_free(store: Watchable, name: str) -> None:
-    index = await store.index()
-    if await store.get(TABLE, name) is None:
-        return
-    async with aclosing(store.watch(TABLE, prefix=name, since=index)) as changes:
-        async for change in changes:
-            if change.key == name and change.is_delete:
-                return
-
-
-async def _renew(
-    store: Watchable, held: Held, ttl: float, renewed_s: float, holder: asyncio.Task[object]
-) -> None:
-    """Renew the time until this is cancelled. If it fails for `ttl`, or somebody took the lock away, cancel
-    the holder."""
-    loop = asyncio.get_running_loop()
-    renewal = [Extend(TABLE, held.name, if_revision=held.number, expires_in=ttl)]
-    try:
-        while True:
-            async with asyncio.timeout_at(renewed_s + ttl):
-                await asyncio.sleep(ttl / 3)
-                begun_s = loop.time()
-                try:
-                    await store.batch(renewal)
-                    renewed_s = begun_s
-                except ConditionFailed:
-                    raise
-                except NeumannError:  # it is tried again until the time is over
-                    continue
-    except (TimeoutError, ConditionFailed):
-        holder.cancel()
+        if not lock.is_inherited:
+            only_we_cancelled = lock.lost is not None and holder.uncancel() <= cancels
+            was_interrupted = only_we_cancelled and isinstance(error, asyncio.CancelledError)
+            await lock.release(check=error is None or was_interrupted)

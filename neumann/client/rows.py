@@ -174,6 +174,8 @@ class Rows(ABC):
 
     async def _write(self, plain: command.Command) -> int:
         """Commit a command. If a condition fails, the error says which one."""
+        if self._starting_watches:
+            await self._await_watches()
         try:
             return await self._commit(plain)
         except ConditionFailed as error:
@@ -208,6 +210,14 @@ class Rows(ABC):
                 return
             start, stop = (start, cursor) if reverse else (cursor, stop)
             remaining = None if remaining is None else remaining - len(rows)
+
+    @cached_property
+    def _starting_watches(self) -> list[Any]:
+        return []
+
+    @abstractmethod
+    async def _await_watches(self) -> None:
+        """Wait until the new watches of this store have started, so that they include the next write."""
 
     @abstractmethod
     async def _feature_level(self) -> int:

@@ -1,4 +1,4 @@
-"""`Store`: what `neumann.open` and `neumann.connect` both give."""
+"""`Store`: the common interface of `neumann.open` and `neumann.connect`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from neumann.client.watch import Watchable
 
 
 class Store(Watchable):
-    """Rows and locks. Errors are the classes of errors.py."""
+    """Rows, watches and locks. Methods raise the classes of `neumann.errors`."""
 
-    def lock(self, name: str, *, ttl: float = 10.0) -> AbstractAsyncContextManager[Held]:
-        """A lock that one program in the cluster can hold at a time: `async with db.lock("nightly") as
-        held:`.
+    def lock(
+        self, name: str, *, ttl: float = 10.0, wait_s: float | None = None
+    ) -> AbstractAsyncContextManager[Held]:
+        """A cluster-wide lock: `async with db.lock("nightly") as held:`.
 
-        If the holder dies, the next one gets it after at most `ttl` seconds. If the lock is lost while the
-        block runs, because no node could be reached for so long, the block is cancelled and raises
-        LockLost."""
-        return hold(self, name, ttl)
+        Waiters are served in order of arrival. After `wait_s` seconds the wait raises LockTimeout; 0 tries
+        once. If the holder dies, the lock expires after `ttl` seconds.
+
+        A block that ends without an error held the lock throughout. If the lock is lost, the block is
+        cancelled and raises LockLost."""
+        return hold(self, name, ttl, wait_s)

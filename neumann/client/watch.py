@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, NamedTuple
 
+from neumann.client.background import Background
 from neumann.client.rows import Rows
 from neumann.errors import Compacted
 from neumann.format import command
 
 WATCH_S = 5.0
-"""How long a node waits for a change before it answers a watcher that there was none."""
+"""The longest time for which one request waits at a node for a change."""
 
 
 class Change(NamedTuple):
-    """What `watch` gives: a put, or a delete, whose value is None and `is_delete` true.
+    """A put, or a delete, whose `value` is None and `is_delete` true. `revision` is the index of the write.
 
-    `revision` is the index of the write. To go on behind this change later, keep `since`, and give it to
-    `watch`. It is smaller than `revision` while other changes of the same batch follow."""
+    To resume after this change, pass `since` to `watch`. It is smaller than `revision` while other changes of
+    the same batch follow."""
 
     table: str
     key: str
@@ -29,35 +33,83 @@ class Change(NamedTuple):
     since: int
 
 
-class Watchable(Rows):
-    """Rows that can be watched."""
+class _Start:
+    """The index at which a new watch starts. `watch` cannot await it, so the store's next writes do."""
+
+    def __init__(self, store: Watchable) -> None:
+        self._store = store
+        self._index: int | None = None
+        self._requests: dict[asyncio.AbstractEventLoop, asyncio.Task[int]] = {}
+        store._starting_watches.append(self)
+
+    def request(self, loop: asyncio.AbstractEventLoop) -> asyncio.Task[int]:
+        """The request in flight in this event loop, or a new one."""
+        if loop not in self._requests or self._requests[loop].done():
+            self._requests[loop] = self._store._background.spawn(self._fetch())
+        return self._requests[loop]
 
     async def index(self) -> int:
-        """The index of the newest committed entry. Take it before you read rows, to watch them from there."""
-        return (await self._changes("rows", "", None))[1]
+        """Wait for the index. After an error, the next call tries again."""
+        if self._index is not None:
+            return self._index
+        return await asyncio.shield(self.request(asyncio.get_running_loop()))
 
-    async def watch(
+    async def _fetch(self) -> int:
+        index = await self._store.index()
+        if self._index is None:
+            self._index = index
+            with suppress(ValueError):  # another thread was as fast
+                self._store._starting_watches.remove(self)
+        return self._index
+
+
+class Watchable(Rows):
+    """Rows that can be watched. A subclass awaits `_background.drain()` before it closes."""
+
+    @cached_property
+    def _background(self) -> Background:
+        return Background()
+
+    async def _await_watches(self) -> None:
+        for start in self._starting_watches.copy():
+            await start.index()
+
+    async def index(self) -> int:
+        """The index of the newest committed entry. Take it before you read rows, and watch from there."""
+        return (await self._changes("rows", "", None, 0.0))[1]
+
+    def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
     ) -> AsyncGenerator[Change]:
-        """Each put and delete in a table, once and in order, as it is committed.
+        """Each put and delete in a table, once and in commit order.
 
-        Without `since`, from now on. With it, from behind that index; Compacted if the cluster keeps the
-        changes no longer. With `with_rows` it begins with all rows as they are, and reads them again where
-        changes are missing, so it always ends with the right rows."""
+        Without `since`, the watch includes every write that this store makes after the call. With it, the
+        watch resumes after that index, and raises Compacted if those changes are no longer kept. `with_rows`
+        starts with all current rows, and lists them again instead of raising Compacted."""
+        if since is not None:
+            return self._follow(table, prefix, since, with_rows)
+        start = _Start(self)
+        with suppress(RuntimeError):  # no event loop runs yet
+            start.request(asyncio.get_running_loop())
+        return self._follow(table, prefix, start, with_rows)
+
+    async def _follow(
+        self, table: str, prefix: str, start: int | _Start, with_rows: bool
+    ) -> AsyncGenerator[Change]:
         shown: dict[str, int] = {}
-        through = since
+        through = await start.index() if isinstance(start, _Start) else start
+        must_list = with_rows and isinstance(start, _Start)
         while True:
-            if through is None:
-                _, through = await self._changes(table, prefix, None)
-                if with_rows:
-                    async for change in self._listed(table, prefix, shown, through):
-                        yield change
+            if must_list:
+                must_list = False
+                async for change in self._listed(table, prefix, shown, through):
+                    yield change
             try:
-                changes, reached = await self._changes(table, prefix, through)
+                changes, reached = await self._changes(table, prefix, through, WATCH_S)
             except Compacted:
                 if not with_rows:
                     raise
-                through = None
+                through, must_list = await self.index(), True
                 continue
             for position, (key, packed, revision, time_ns) in enumerate(changes, 1):
                 if with_rows and revision <= shown.get(key, 0):
@@ -75,8 +127,8 @@ class Watchable(Rows):
     async def _listed(
         self, table: str, prefix: str, shown: dict[str, int], index: int
     ) -> AsyncIterator[Change]:
-        """The rows as they are now, as changes: those that `shown` does not have, and deletes for those that
-        are gone. Only the last one has `index` as `since`: who stops before it has to begin anew."""
+        """The current rows as changes: puts for those that differ from `shown`, deletes for those that are
+        gone. Only the last one has `index` as `since`, because an incomplete listing cannot be resumed."""
         gone, last = dict(shown), None
         async for row in self.scan(table, prefix=prefix):
             gone.pop(row.key, None)
@@ -94,6 +146,13 @@ class Watchable(Rows):
             yield last._replace(since=index)
 
     @abstractmethod
-    async def _changes(self, table: str, prefix: str, since: int | None) -> tuple[Sequence[Any], int]:
-        """Changes behind an index, each (key, packed value or None, revision, time_ns), and the index up to
-        which these are all. Waits a while for one. Without `since`, only the index that is reached now."""
+    async def _changes(
+        self, table: str, prefix: str, since: int | None, wait_s: float
+    ) -> tuple[Sequence[Any], int]:
+        """The changes after an index, each (key, packed value or None, revision, time_ns), and the index up
+        to which they are complete. Waits at most `wait_s` for one. Without `since`, only the current
+        index."""
+
+    @abstractmethod
+    async def _commit_urgently(self, plain: command.Command) -> int:
+        """Send an idempotent command once, ahead of this store's other writes. Returns its index."""

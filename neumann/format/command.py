@@ -56,6 +56,8 @@ EXPIRY_LEVEL = 2
 EXPIRES_S_MAX = 10 * 366 * 86_400
 EXPIRY_TABLE = "neumann_expiry"
 """Has a record for each row that expires (replica/expiry.py). The batch that writes the row ends with it."""
+LOCK_TABLE, LOCK_QUEUE_TABLE = "locks", "neumann_lock_queue"
+"""The holders of locks, and the waiters (client/lock_queue.py)."""
 
 
 class Expiring(NamedTuple):
@@ -140,8 +142,12 @@ def expiry_record(table: str, key: str, seconds: float, revision: int = 0) -> Op
         remedy = f"give a number of seconds above 0, and up to {EXPIRES_S_MAX}"
         raise BadInput(f"a row can't expire in {seconds!r} s", remedy=remedy)
     record = {"table": table, "key": key, "revision": revision, "seconds": seconds}
-    name = hashlib.sha256(row_key(table, key).encode(errors="surrogatepass")).hexdigest()[:32]
-    return PUT, EXPIRY_TABLE, name, None, pack_value(record)
+    return PUT, EXPIRY_TABLE, expiry_key(table, key), None, pack_value(record)
+
+
+def expiry_key(table: str, key: str) -> str:
+    """The key of a row's record in EXPIRY_TABLE."""
+    return hashlib.sha256(row_key(table, key).encode(errors="surrogatepass")).hexdigest()[:32]
 
 
 def read_expiry_record(packed: bytes | None) -> Expiring | None:

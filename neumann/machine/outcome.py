@@ -28,10 +28,12 @@ def index_of(index: int, outcome: int) -> int:
 def _error_of(index: int, outcome: int) -> NeumannError:
     match outcome:
         case Outcome.CONDITION_FAILED:
-            return ConditionFailed(
+            failed = ConditionFailed(
                 f"the condition does not hold (index {index}); nothing was written",
-                remedy="read the row again and decide anew",
+                remedy="read the row again and decide again",
             )
+            failed.index = index
+            return failed
         case Outcome.PAUSED:
             return Paused(
                 "writes are paused; nothing was written",

@@ -58,6 +58,8 @@ class Watching:
                 int() | float() as wait_s,
                 str() as timeline,
             ):
+                if since is None:  # it does not wait, and a client's writes may be waiting for it
+                    return await self.read(table, prefix, since, wait_s, timeline)
                 with self._calls.take():
                     return await self.read(table, prefix, since, wait_s, timeline)
         raise BadInput(
@@ -94,6 +96,8 @@ class Watching:
         if not changes:
             await self._reads.barrier()
             return self._recent(timeline).read(table, prefix, through)
+        if changes[-1].key == prefix and changes[-1].value is None:
+            return Page(changes, through)  # a lock's waiter: there is nothing to batch with this delete
         await recent.turn()
         return self._recent(timeline).read(table, prefix, changes[0].revision - 1)
 

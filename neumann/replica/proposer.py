@@ -21,7 +21,7 @@ from neumann.format.command import Command, Limits
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration
 from neumann.format.special import Special
-from neumann.replica.answers import Sink
+from neumann.replica.answers import FutureSink, Sink
 from neumann.replica.log_time import LogTime
 from neumann.upkeep.context import Context
 
@@ -83,6 +83,15 @@ class Proposer:
         self._queue.append((sink, ids, commands))
         if not self._flush_scheduled:
             self._schedule()
+
+    def submit_first(self, command: bytes) -> asyncio.Future[tuple[int, int]]:
+        """Queue one small command ahead of the others, without back pressure. The future returns (index,
+        outcome). An embedded store renews its locks this way."""
+        sink = FutureSink()
+        self._unanswered_bytes += _cost((command,))
+        self._queue.appendleft((sink, (0,), (command,)))
+        self._schedule()
+        return sink.future
 
     def submit_special(self, entry: Special) -> asyncio.Future[int]:
         """Queue a special entry. The future returns its index when it is applied."""

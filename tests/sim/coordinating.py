@@ -21,6 +21,7 @@ from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.expiry import GUARDED
 from tests.sim.checkers.watching import Seen, check_watched
 from tests.sim.clients import AFTER_FAILURE_S, JOURNAL, NOT_READ, TABLE, Client, Setting
+from tests.sim.doors import SimEntropy
 
 EXPIRING = "expiring"
 WATCHED = (TABLE, EXPIRING)
@@ -37,6 +38,7 @@ class SimStore(Store):
 
     def __init__(self, setting: Setting) -> None:
         self._client = Client(setting)
+        self._entropy = SimEntropy(setting.random)  # type: ignore[assignment]
 
     async def _commit(self, plain: command.Command) -> int:
         op, table, key, condition, _, _, value = plain
@@ -45,19 +47,27 @@ class SimStore(Store):
         journal: command.Operation = (command.PUT, JOURNAL, name, None, packed)
         return index_of(*await self._client.commit(name, command.encode_batch([journal, *operations])))
 
+    async def _commit_urgently(self, plain: command.Command) -> int:
+        return await self._commit(plain)
+
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         found: Sequence[Any] | None = await self._client.ask("get", [table, key, stale])
         return found
 
-    async def _changes(self, table: str, prefix: str, since: int | None) -> tuple[Sequence[Any], int]:
-        changes, through = await self._client.ask("watch", [table, prefix, since, _WAIT_S, ""])
+    async def _changes(
+        self, table: str, prefix: str, since: int | None, wait_s: float
+    ) -> tuple[Sequence[Any], int]:
+        changes, through = await self._client.ask("watch", [table, prefix, since, min(wait_s, _WAIT_S), ""])
         return changes, through
 
     async def _feature_level(self) -> int:
         return command.EXPIRY_LEVEL
 
-    async def _page(self, *_: object) -> tuple[Sequence[Any], str]:
-        raise NotImplementedError
+    async def _page(
+        self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool
+    ) -> tuple[Sequence[Any], str]:
+        rows, cursor = await self._client.ask("scan", [table, start, stop, prefix, limit, reverse, stale])
+        return rows, cursor
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         raise NotImplementedError

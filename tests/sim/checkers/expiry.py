@@ -31,8 +31,8 @@ def operations_of(command: bytes) -> Any:
 
 
 def is_of_the_leader(command: bytes) -> bool:
-    """Whether a leader wrote this to let a row expire. No client deletes records."""
-    return any(op == DELETE and table == EXPIRY_TABLE for op, table, *_ in operations_of(command))
+    """Whether a leader wrote this to let a row expire. Only its batches start with the delete of a record."""
+    return any(op == DELETE and table == EXPIRY_TABLE for op, table, *_ in operations_of(command)[:1])
 
 
 class Expiry:
@@ -59,10 +59,10 @@ class Expiry:
         self._frames_seen = len(frames)
 
     def _applied(self, index: int, operations: Any, now_s: float) -> None:
-        for op, table, key, condition, _ in operations:
+        for position, (op, table, key, condition, _) in enumerate(operations):
             if table == EXPIRY_TABLE and op == PUT:
                 self._written_s[index] = now_s
-            elif table == EXPIRY_TABLE and len(operations) > 1:
+            elif table == EXPIRY_TABLE and position == 0 and len(operations) > 1:
                 record = self._committed.model.value_at((table, key), condition[1])
                 assert record is not None
                 row = msgpack.unpackb(record)

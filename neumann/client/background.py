@@ -1,0 +1,48 @@
+"""Work that outlives the call that started it, such as the release of a lock whose holder was cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from neumann.errors import NeumannError
+
+_T = TypeVar("_T")
+_DRAIN_S = 3.0
+
+
+class Background:
+    """The background tasks of one store, in all event loops that use it."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run `work` in the current event loop. A NeumannError is reported only to those who await the
+        task."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._finished)
+        return task
+
+    async def drain(self) -> None:
+        """Give the tasks of the current event loop a few seconds to finish, then cancel them."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _DRAIN_S
+        try:
+            while (tasks := self._of(loop)) and loop.time() < deadline:
+                await asyncio.wait(tasks, timeout=deadline - loop.time())
+        finally:
+            for task in self._of(loop):
+                task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def _of(self, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+        return [task for task in self._tasks.copy() if task.get_loop() is loop and not task.done()]
+
+    def _finished(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) and not isinstance(error, NeumannError):
+            raise error  # a bug: let the event loop log it

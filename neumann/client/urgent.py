@@ -1,0 +1,80 @@
+"""A second connection for the writes that keep or release a lock.
+
+They must not queue behind the client's other writes, and must reach a new leader within a fraction of a
+lease. A frozen leader closes no connection, so while a response is overdue, every node is asked who leads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from neumann.client.contact import Cluster, Contact
+from neumann.client.link import Link
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+
+_PROBE_S = 0.25
+_ATTEMPT_S = 2.0
+"""After this long the connection itself may be dead, although the leader is the same."""
+
+
+class UrgentContact(Contact):
+    """Sends idempotent commands without a session, whose window of open writes would hold them up."""
+
+    def __init__(self, cluster: Cluster, timeout_s: float) -> None:
+        super().__init__(cluster, timeout_s)
+        self._probes: dict[str, asyncio.Task[None]] = {}
+
+    async def write(self, raw: bytes) -> tuple[int, int]:
+        """Send a command once and return (index, outcome). The caller retries."""
+        link: Link | None = None
+        deadline = float("inf")
+
+        async def send() -> tuple[int, int]:
+            nonlocal link, deadline
+            link = await self.link()
+            deadline = self.loop.time() + _ATTEMPT_S
+            index, outcome = await link.call("write", (raw,))
+            return index, outcome
+
+        sending = self.loop.create_task(send())
+        try:
+            while True:
+                await asyncio.wait([sending], timeout=_PROBE_S)
+                if sending.done():
+                    return sending.result()
+                if self._link is not link or self.loop.time() > deadline:
+                    raise (OutcomeUnknown if link else Unavailable)("the leader did not respond")
+                self._probe_all()
+        except NeumannError as error:
+            if link is not None and error.code in ("unavailable", "not_leader", "outcome_unknown"):
+                sending.cancel()
+                self.leave(link)
+            raise
+        finally:
+            sending.cancel()
+
+    def close(self) -> None:
+        for probe in self._probes.values():
+            probe.cancel()
+        super().close()
+
+    def _probe_all(self) -> None:
+        for address in dict.fromkeys([*self._cluster.addresses, *self._cluster.members]):
+            if address not in self._probes or self._probes[address].done():
+                self._probes[address] = self.loop.create_task(self._probe(address))
+
+    async def _probe(self, address: str) -> None:
+        """Switch to this node if it knows another leader. If it is a follower, it forwards writes."""
+        with suppress(NeumannError):  # from here, a member's address may lead to something else
+            if (hello := await self._hello(address, [])) is None:
+                return
+            found, current = hello[0], self._link
+            if not found.leader or (current and current.transport and current.leader == found.leader):
+                found.close()
+                return
+            if current is not None:
+                self.leave(current)
+            self._link = found
+            self._search_s = self.loop.time() + _ATTEMPT_S
+            self._retired.append(found)  # so that it is closed even if a search in flight replaces it
