@@ -74,7 +74,7 @@ def test_refusals(ask: Admin) -> None:
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:
     ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data_dir)
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       2\n")
-    assert "what was written since is not in it" in ended.err
+    assert "later writes are not included" in ended.err
 
 
 def test_a_snapshot_wherever_it_lies(admin: Admin, cities: Server, tmp_path: Path) -> None:

@@ -1,12 +1,20 @@
-"""The verbs export, import and delete-all: one table away and back, by a real server and its archive."""
+"""The commands export, import and delete-all: one table away and back, by a real server and its archive."""
 
 from __future__ import annotations
 
+import csv
+import gzip
+import io
 import json
 import math
+import os
+import pty
 import signal
+import stat
 import subprocess
+import threading
 import time
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,7 +23,12 @@ import msgpack
 import pytest
 
 import neumann.sync
+from neumann.cli.call import Call
+from neumann.cli.rows.node_rows import NodeRows
+from neumann.client.rows import Extend
 from neumann.format.command import pack_value
+from neumann.format.times import time_text
+from neumann.transfer.export import export_rows
 from tests.cli.conftest import Admin, Ended, Server
 from tests.procedures.cluster import BIN, Cluster, must
 
@@ -132,7 +145,7 @@ def test_a_refused_row_harms_no_other(db: neumann.sync.Store, ask: Admin, tmp_pa
 def test_a_missing_table_is_an_error(ask: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.put("there", "k", 1)
     ended = ask("export", "their", "--output", tmp_path / "file")
-    assert ended.code == 10 and "their has no row; tables there: " in ended.err and "there" in ended.err
+    assert ended.code == 10 and "their has no rows" in ended.err and "there" in ended.err
     assert [*tmp_path.iterdir()] == []
     assert ask("export", "there", "--prefix", "x").code == 10
 
@@ -156,7 +169,7 @@ def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
             _wait_until(lambda: db.get("t", "k01000") is not None)
             importing.send_signal(signal.SIGINT)
             _, said = importing.communicate(timeout=30)
-            assert importing.returncode and "rows written; type it again for the others" in said
+            assert importing.returncode and "rows written; run it again for the rest" in said
             assert 1000 < len(packed(db, "t")) < count
             must(words[:-2])
             assert {row.key: row.value for row in db.scan("t")} == rows
@@ -213,7 +226,7 @@ def test_a_decimal_comma_is_never_guessed(ask: Admin, db: neumann.sync.Store) ->
     prices = "key;price\na;3,5\nb;1.234,56\nc;7\n"
     refused = load(ask, prices)
     assert refused.code == 2 and list(db.scan("csv")) == []
-    assert "line 2, price: 3,5 is another number in another country; say --decimal ," in refused.err
+    assert "line 2, price" in refused.err and "--decimal" in refused.err
     found = []
     for words in (("--decimal", ","), ("--text", "price")):
         assert load(ask, prices, *words).code == 0
@@ -230,21 +243,21 @@ def test_csv_that_can_not_be_read(ask: Admin, db: neumann.sync.Store) -> None:
     assert "there is no column key: id, n; --key" in load(ask, "id,n\n7,1\n").err
     assert load(ask, "id,n\n7,1\n", "--key", "id").code == 0
     assert [(row.key, row.value) for row in db.scan("csv")] == [("7", {"n": 1})]
-    assert "n is there twice" in load(ask, "key,n,n\n7,1,2\n").err
+    assert "duplicate column n" in load(ask, "key,n,n\n7,1,2\n").err
     short = load(ask, 'key,a,b\nx,1\ny,1,2,3\nz,"1"2,3\nw,1,2\n')
     assert [line.partition(": ")[0] for line in short.err.splitlines()[:-1]] == [
         f"-, line {number}" for number in (2, 3, 4)
     ]
     assert short.out == "1 row written\n"
     open_quote = load(ask, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
-    assert "line 3: this is no CSV" in open_quote.err and open_quote.out == "4 rows written\n"
+    assert "line 3: invalid CSV" in open_quote.err and open_quote.out == "4 rows written\n"
     latin = load(ask, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
     assert "line 2: a,K?ln is not UTF-8; --encoding" in latin.err and latin.out == "1 row written\n"
     assert load(ask, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
     assert [row.value for row in db.scan("csv", prefix="a")] == [{"n": "Köln"}]
     assert load(ask, "").code == load(ask, "key,n\n").code == 2
     assert "jq" in load(ask, '[{"key": 1}]').err
-    assert "-: it names no table; give --table" in ask("import", "-", stdin=b"key,n\na,1\n").err
+    assert "give --table" in ask("import", "-", stdin=b"key,n\na,1\n").err
 
 
 def test_csv_for_a_spreadsheet(ask: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
@@ -259,3 +272,254 @@ def test_csv_for_a_spreadsheet(ask: Admin, db: neumann.sync.Store, tmp_path: Pat
     assert ask("export", "plain", "--csv").out == 'key,value\na,"[1, ""x""]"\n'
     db.put("plain", "b", {"key": 1})
     assert "a field named key" in ask("export", "plain", "--csv").err
+
+
+def stored(db, table):
+    return {row.key: row.value for row in db.scan(table)}
+
+
+def reported(ended, level):
+    """(line, message) of each warning or error of an import with --format json."""
+    lines = [json.loads(line) for line in ended.err.splitlines() if line.startswith("{")]
+    return [(one["line"], one[level]) for one in lines if level in one and "line" in one]
+
+
+FORMULAS = [
+    "=1+1",
+    "+49 30",
+    "-5",
+    "@SUM(1)",
+    "\t=1",
+    "\r=1",
+    "'",
+    "'=1",
+    "''",
+    "'tis",
+    "a\rb",
+    "a\r\nb",
+    "x=1",
+]
+
+
+def test_text_stays_text_in_a_spreadsheet_and_comes_back(ask, db, tmp_path):
+    rows = {text: {"note": text, "=header": "x", "n": -5} for text in FORMULAS}
+    db.batch([neumann.Put("formulas", key, value) for key, value in rows.items()])
+    file = tmp_path / "formulas.csv"
+    assert ask("export", "formulas", "--output", file).code == 0
+    with file.open(newline="") as text:
+        header, *lines = csv.reader(text)
+    assert header == ["key", "note", "'=header", "n"] and len(lines) == len(rows)
+    assert {line[3] for line in lines} == {"-5"}
+    assert not [cell for line in lines for cell in line[:3] if cell.startswith(tuple("=+-@\t\r"))]
+    ended = ask("import", file, "--table", "formulas back", "--format", "json")
+    assert ended.code == 0 and stored(db, "formulas back") == rows
+    assert len(reported(ended, "warning")) == 3, "the header, the keys and the notes"
+
+
+def test_raw_turns_the_escape_off(ask, db):
+    db.put("raw", "=a", {"x": "'=1"})
+    assert ask("export", "raw", "--csv", "--raw").out == "key,x\n=a,'=1\n"
+    for words, wanted in (
+        (["--raw"], {"'=a": {"x": "'=1", "y": "'tis"}}),
+        ([], {"=a": {"x": "=1", "y": "'tis"}}),
+    ):
+        db.delete_all("csv")
+        assert load(ask, "key,x,y\n'=a,'=1,'tis\n", *words).code == 0
+        assert stored(db, "csv") == wanted
+
+
+@pytest.mark.parametrize("words", [(), ("--csv",), ("--csv", "--raw")])
+def test_an_export_does_not_steer_a_terminal(server, db, words):
+    db.put("terminal", "\x1b]0;title\x07", {"x": "\x1b[1m\x9b2J\r\u202e"})
+    ours, theirs = pty.openpty()
+    command = [BIN / "neumann-admin", "export", "terminal", "--admin", server.url, *words]
+    assert subprocess.run(command, stdout=theirs, check=False).returncode == 0
+    shown = os.read(ours, 4096).decode().replace("\r\n", "")
+    os.close(ours), os.close(theirs)
+    assert "title" in shown and shown.isprintable()
+
+
+@pytest.mark.parametrize(
+    ("words", "winner"),
+    [((), "OR"), (("--overwrite",), "ME"), (("--dry-run",), None), (("--batch", "1"), "OR")],
+)
+def test_duplicate_keys_are_reported_with_their_lines(ask, db, words, winner):
+    db.delete_all("twice")
+    data = b"key,state\nPortland,OR\nSalem,OR\nPortland,ME\n"
+    ended = ask("import", "-", "--table", "twice", "--format", "json", "--quiet", *words, stdin=data)
+    [(line, message)] = reported(ended, "warning")
+    assert (ended.code, line) == (0, 4) and "Portland" in message and "line 2" in message
+    assert stored(db, "twice").get("Portland") == (winner and {"state": winner})
+
+
+def test_one_key_in_two_tables_is_not_a_duplicate(ask):
+    data = b'{"table": "a", "key": "k", "value": 1}\n{"table": "b", "key": "k", "value": 1}\n'
+    assert ask("import", "-", "--dry-run", stdin=data).err == ""
+
+
+@pytest.mark.parametrize(
+    ("cell", "is_lossy"),
+    [("1.10", True), ("-0", True), ("1e+5", True), ("0.1000000000000000", True), ("9007199254740993.0", True)]
+    + [(cell, False) for cell in ("1.1", "5.0", "0.00001", "12345678901234567", "-3")],
+)
+def test_a_number_that_changes_is_reported(ask, cell, is_lossy):
+    data = f"key,version\na,1.1\nb,{cell}\n"
+    warnings = reported(load(ask, data, "--format", "json"), "warning")
+    assert [line for line, _ in warnings] == [3] * is_lossy
+    assert load(ask, data, "--text", "version").err == ""
+
+
+@pytest.mark.parametrize("data", [",key,n\n0,a,1\n1,b,2\n", '"","key","n"\n"1","a",1\n"2","b",2\n'])
+def test_the_index_column_of_pandas_and_r(ask, db, data):
+    db.delete_all("csv")
+    ended = load(ask, data, "--format", "json")
+    assert ended.code == 0 and len(reported(ended, "warning")) == 1
+    assert stored(db, "csv") == {"a": {"n": 1}, "b": {"n": 2}}
+
+
+def test_row_labels_can_be_the_keys(ask, db):
+    db.delete_all("csv")
+    data = '"","mpg"\n"Mazda RX4",21\n'
+    assert "--key unnamed" in load(ask, data).err
+    assert load(ask, data, "--key", "unnamed").code == 0
+    assert stored(db, "csv") == {"Mazda RX4": {"mpg": 21}}
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_pipes_and_gzip_files_are_read(ask, db, tmp_path, pack):
+    data, fifo, file = pack(PLACES.encode()), tmp_path / "fifo", tmp_path / "file"
+    os.mkfifo(fifo)
+    file.write_bytes(data)
+    threading.Thread(target=fifo.write_bytes, args=(data,), daemon=True).start()
+    for path in (fifo, file, "-"):
+        db.delete_all("csv")
+        assert ask("import", path, "--table", "csv", stdin=data).code == 0
+        assert stored(db, "csv") == READ
+
+
+def test_a_truncated_gzip_file_writes_nothing(ask, db):
+    db.delete_all("csv")
+    lines = "".join(f'{{"key": "k{n}", "value": {n}}}\n' for n in range(5000))
+    assert load(ask, gzip.compress(lines.encode())[:-20]).code == 2
+    assert stored(db, "csv") == {}
+
+
+def test_a_workbook_gets_one_line(ask):
+    workbook = io.BytesIO()
+    with zipfile.ZipFile(workbook, "w") as archive:
+        archive.writestr("xl/workbook.xml", "<workbook/>")
+    ended = ask("import", "-", stdin=workbook.getvalue())
+    assert ended.code == 2 and len(ended.err.splitlines()) == 1 and "save it as CSV" in ended.err
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [('{"key": "a", "value": 1}', '{"key": "b", "value": 1}'), ("key,n", "b,1")]
+)
+def test_an_enormous_line_is_refused_in_bounded_memory(tmp_path, before, after):
+    file = tmp_path / "enormous"
+    with file.open("wb") as sparse:
+        sparse.write(f"{before}\n".encode())
+        sparse.seek(150_000_000)
+        sparse.write(f"\n{after}\n".encode())
+    command = [BIN / "neumann-admin", "import", file, "--table", "t", "--dry-run", "--format", "json"]
+    limited = ["sh", "-c", 'ulimit -v 300000; exec "$@"', "sh", *command]
+    done = subprocess.run(limited, capture_output=True, text=True, check=False)
+    ended = Ended(done.returncode, done.stdout, done.stderr)
+    assert [line for line, _ in reported(ended, "error")] == [2], done.stderr
+    assert (ended.code, ended.json["written"]) == (1, 1 + before.startswith("{"))
+
+
+@pytest.mark.parametrize(("old", "new"), [(None, 0o640), (0o600, 0o600), (0o666, 0o640), (0o400, 0o400)])
+def test_an_export_is_private(ask, db, tmp_path, old, new):
+    db.put("private", "k", 1)
+    file = tmp_path / "rows.jsonl"
+    if old:
+        file.touch()
+        file.chmod(old)
+    umask = os.umask(0)
+    try:
+        assert ask("export", "private", "--output", file).code == 0
+    finally:
+        os.umask(umask)
+    assert stat.S_IMODE(file.stat().st_mode) == new and [*tmp_path.iterdir()] == [file]
+
+
+# --- rows that expire ----------------------------------------------------------------------------
+
+
+def remaining(ask, *words):
+    ended = ask("export", *words)
+    assert ended.code == 0, ended.err
+    return {row["key"]: row.get("expires_in") for row in map(json.loads, ended.out.splitlines())}
+
+
+@pytest.mark.parametrize("name", ["sessions.jsonl", "sessions.csv"])
+def test_rows_keep_their_remaining_time(ask, db, tmp_path, name):
+    db.put(name, "expiring", {"expires_in": "a field"}, expires_in=3600)
+    db.put(name, "rewritten", {"n": 1}, expires_in=3600)
+    db.put(name, "rewritten", {"n": 2})
+    revision = db.put(name, "extended", {"n": 3}, expires_in=3600)
+    db.batch([Extend(name, "extended", if_revision=revision, expires_in=7200)])
+    assert ask("export", name, "--output", tmp_path / name).code == 0
+    assert ask("import", tmp_path / name, "--table", f"{name} back").code == 0
+    assert stored(db, f"{name} back") == stored(db, name)
+    left = remaining(ask, f"{name} back")
+    assert left["rewritten"] is None and 3500 < left["expiring"] < 3600 and 7100 < left["extended"] < 7200
+
+
+def test_an_imported_row_expires(ask, db):
+    assert load(ask, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
+    _wait_until(lambda: db.get("csv", "brief") is None)
+    for seconds in ("0", '"soon"', "true"):
+        assert load(ask, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code == 1
+
+
+def test_with_until_the_time_counts_from_the_target(ask, db, server):
+    db.put("past", "k", 1, expires_in=3600)
+    written = db.get("past", "k").time_ns
+    _wait_until(lambda: time.time_ns() > written + 150_000_000)
+    db.put("past", "later", 1)
+    assert ask("archive-flush").code == 0
+    target = time_text(written + 250_000_000)
+    assert remaining(ask, "past", "--wal-dir", server.archive, "--until", target) == {"k": 3599.75}
+
+
+def test_a_held_lock_never_comes_back_as_a_permanent_row(ask, db):
+    with db.lock("nightly", ttl=30):
+        line = json.loads(ask("export", "locks").out)
+    assert 0 < line["expires_in"] <= 30
+    del line["expires_in"]  # as earlier releases export it
+    assert ask("import", "-", stdin=json.dumps(line).encode()).code == 1
+    assert db.get("locks", "nightly") is None
+
+
+def test_a_row_that_is_written_during_the_export_keeps_its_expiry(server, db):
+    db.put("busy first", "k", 1)
+    lines = []
+
+    def write(line):
+        if not lines:
+            db.put("busy second", "expiring", 1, expires_in=3600)
+            db.put("busy second", "permanent", 1)
+        lines.append(json.loads(line))
+
+    source = NodeRows(Call(server.url, None, "text", None, None, 60.0, True))
+    assert export_rows(source, ["busy first", "busy second"], write) == (3, 1)
+    assert [line["key"] for line in lines if "expires_in" in line] == ["expiring"]
+
+
+def test_rows_do_not_age_between_a_recovery_target_and_its_restore(ask, db, server, tmp_path):
+    db.put("restored", "k", 1, expires_in=3600)
+    written = db.get("restored", "k").time_ns
+    assert ask("archive-flush").code == 0
+    _wait_until(lambda: time.time_ns() > written + 2_000_000_000)
+    restored = Server(tmp_path)
+    words = ("--wal-dir", server.archive, "--until", time_text(written), "--config", restored.config, "--yes")
+    began = time.monotonic()
+    assert ask("wal-replay", *words, "--to", restored.data_dir).code == 0
+    restored.start()
+    try:
+        left = remaining(ask, "restored", "--admin", restored.url)["k"]
+    finally:
+        restored.stop()
+    assert 3600 - (time.monotonic() - began) <= left <= 3600

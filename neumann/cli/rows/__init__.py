@@ -1,1 +1,1 @@
-"""Verbs on rows."""
+"""Commands that read and write rows."""

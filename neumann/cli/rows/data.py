@@ -1,5 +1,4 @@
-"""Verbs on rows: get, put, delete, delete-all, tables, scan, stats, pause-writes, resume-writes. query.py has
-query."""
+"""Commands on rows: get, put, delete, delete-all, tables, watch, scan, stats, and pausing writes."""
 
 from __future__ import annotations
 
@@ -8,13 +7,12 @@ import os
 import sys
 from itertools import islice
 from typing import Any
-from urllib.parse import quote
 
 import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, verb
-from neumann.cli.rows import many
+from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, TooLarge
 from neumann.format import values
@@ -23,13 +21,9 @@ from neumann.format.limits import HTTP_BODY_BYTES_MAX
 _PAGE = 1000
 
 
-def _path(table: str, key: str) -> str:
-    return f"/kv/{quote(table, safe='')}/{quote(key, safe='')}"
-
-
 def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
     if if_absent and if_revision is not None:
-        raise BadInput("--if-absent and --if-revision exclude each other", remedy="give one")
+        raise BadInput("--if-absent and --if-revision are mutually exclusive", remedy="give one")
     if if_absent:
         return {"If-None-Match": "*"}
     return {} if if_revision is None else {"If-Match": f'"{if_revision}"'}
@@ -38,10 +32,10 @@ def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
 @verb("get")
 @click.argument("table")
 @click.argument("key")
-@click.option("--stale", is_flag=True, help="Read what this node has. It may be old.")
+@click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def get(call: Call, table: str, key: str, stale: bool) -> None:
     """Print a row's value as JSON, with --format json also revision and time. Exits 10 if it is absent."""
-    reply = call.node.get(_path(table, key), {"stale": stale})
+    reply = call.node.get(path_of(table, key), {"stale": stale})
     row = {
         "table": table,
         "key": key,
@@ -58,7 +52,7 @@ def get(call: Call, table: str, key: str, stale: bool) -> None:
 @click.argument("value", metavar="JSON", required=False)
 @click.option("--if-absent", is_flag=True, help="Write only if there is no such row.")
 @click.option("--if-revision", type=click.IntRange(0), metavar="N", help="Only if the row has this revision.")
-@click.option("--expires-in", type=float, metavar="S", help="Delete it after so many seconds.")
+@click.option("--expires-in", type=float, metavar="S", help="Delete the row after S seconds.")
 def put(
     call: Call,
     table: str,
@@ -68,7 +62,7 @@ def put(
     if_revision: int | None,
     expires_in: float | None,
 ) -> None:
-    """Write a row and print its revision. Without JSON, or with -, the value is read from input."""
+    """Write a row and print its revision. Without JSON, or with -, the value is read from standard input."""
     from_input = value is None or value == "-"
     most = HTTP_BODY_BYTES_MAX
     # It may be UTF-16 from Windows.
@@ -82,7 +76,7 @@ def put(
         raise BadInput(f"{text!r:.60}: {error}", remedy="text needs quotes: '\"Berlin\"'") from error
     reply = call.node.request(
         "PUT",
-        _path(table, key),
+        path_of(table, key),
         params={} if expires_in is None else {"expires_in": expires_in},
         body=body,
         headers=_conditions(if_absent, if_revision),
@@ -98,7 +92,7 @@ def delete(call: Call, table: str, key: str, if_revision: int | None) -> None:
     """Delete a row, or do nothing if it is absent. Prints the revision of the delete."""
     reply = call.node.request(
         "DELETE",
-        _path(table, key),
+        path_of(table, key),
         headers=_conditions(False, if_revision),
     )
     call.show(reply.body, lambda: f"revision {reply.body['revision']}")
@@ -109,29 +103,27 @@ def delete(call: Call, table: str, key: str, if_revision: int | None) -> None:
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
-    """Delete all rows of a table, or those with a prefix. Says how many there are, and asks.
+    """Delete all rows of a table, or those with a prefix. Shows the count and asks for confirmation.
 
-    The rows go in batches. Those that somebody writes meanwhile may stay.
+    Rows are deleted in batches. Rows written concurrently may remain.
     """
     what = f"{output.one_line(table)}" + (f" with the prefix {output.one_line(prefix)}" if prefix else "")
-    found = sum(map(len, many.pages(call, table, prefix)))
+    rows = NodeRows(call)
+    found = sum(map(len, rows.pages(table, prefix)))
     if found:
-        call.confirm(f"Delete {many.count(found)} of {what}?", yes)
+        call.confirm(f"Delete {count(found)} of {what}?", yes)
     deleted = 0
     with output.progress("deleting", quiet=call.quiet) as advance:
-        for page in many.pages(call, table, prefix) if found else ():
-            for _, error in many.write(
-                call, [{"delete": {"table": table, "key": row["key"]}} for row in page]
-            ):
-                raise error
+        for page in rows.pages(table, prefix) if found else ():
+            rows.delete(page)
             deleted += len(page)
             if advance is not None:
                 advance(deleted, found)
-    call.show({"deleted": deleted}, lambda: f"deleted {many.count(deleted)} of {what}")
+    call.show({"deleted": deleted}, lambda: f"deleted {count(deleted)} of {what}")
 
 
 @verb("tables")
-@click.option("--stale", is_flag=True, help="Read what this node has. It may be old.")
+@click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def tables(call: Call, stale: bool) -> None:
     """Print the names of the tables that hold a row, one a line."""
     reply = call.node.get("/kv", {"stale": stale}).body
@@ -141,12 +133,12 @@ def tables(call: Call, stale: bool) -> None:
 @verb("watch")
 @click.argument("table")
 @click.option("--prefix", metavar="TEXT", default="", help="Only keys with this prefix.")
-@click.option("--since", type=click.IntRange(1), metavar="N", help="From behind this revision on.")
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="End after so many changes.")
+@click.option("--since", type=click.IntRange(1), metavar="N", help="Show changes after this revision.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
 def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | None) -> None:
     """Print each put and delete in a table as it happens, one JSON object a line, until it is interrupted."""
     params: dict[str, object] = {"watch": True, "prefix": prefix} | ({"since": since} if since else {})
-    events = call.node.events(f"/kv/{quote(table, safe='')}", params)
+    events = call.node.events(path_of(table), params)
     for kind, data in islice(events, limit):
         output.write(json.dumps({"op": kind} | data, ensure_ascii=False))
 
@@ -156,9 +148,9 @@ def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | N
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option("--start", default="", metavar="KEY", help="First key.")
 @click.option("--stop", default="", metavar="KEY", help="End before this key.")
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="At most so many rows. Default: all.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="At most N rows. Default: all.")
 @click.option("--reverse", is_flag=True, help="In reverse order.")
-@click.option("--stale", is_flag=True, help="Read what this node has. It may be old.")
+@click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def scan(
     call: Call,
     table: str,
@@ -174,7 +166,7 @@ def scan(
     remaining = limit
     while remaining is None or remaining > 0:
         params["limit"] = _PAGE if remaining is None else min(remaining, _PAGE)
-        page = call.node.get(f"/kv/{quote(table, safe='')}", params).body
+        page = call.node.get(path_of(table), params).body
         for row in page["rows"]:
             output.write(_row_text(call, row))
         if page["cursor"] is None:
@@ -203,7 +195,7 @@ def stats(call: Call) -> None:
     default="10m",
     show_default=True,
     metavar="10m",
-    help="Longest duration; the pause then ends by itself.",
+    help="Longest duration; the pause then ends automatically.",
 )
 @click.option("--reason", default="", help="Shown in cluster-status and in errors.")
 def pause_writes(call: Call, max_duration: str, reason: str) -> None:
@@ -215,7 +207,7 @@ def pause_writes(call: Call, max_duration: str, reason: str) -> None:
 
 def _paused_text(reply: dict[str, Any]) -> str:
     text = f"writes are paused at index {output.count(reply['index'])} until {reply['until']}\n"
-    text += f"applied by {', '.join(reply['applied_by']) or 'nobody'}"
+    text += f"applied by {', '.join(reply['applied_by']) or 'no node'}"
     if reply["laggards"]:
         text += f"\nNOT yet applied by {', '.join(reply['laggards'])}: do not copy their files"
     return text
@@ -227,5 +219,5 @@ def resume_writes(call: Call) -> None:
     reply = call.node.post("/admin/writes/resume").body
     call.show(
         reply,
-        lambda: f"writes go on; nothing was written since index {output.count(reply['unchanged_since'])}",
+        lambda: f"writes resumed; nothing was written since index {output.count(reply['unchanged_since'])}",
     )

@@ -1,4 +1,4 @@
-"""The verb query: SQL on a node, or on the files of a snapshot."""
+"""The query command: SQL on a node, or on the files of a snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _Body = dict[str, Any]
 
 @verb("query")
 @click.argument("sql", metavar="SQL")
-@click.option("--stale", is_flag=True, help="Read what this node has. It may be old.")
+@click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @click.option("--rows-max", type=click.IntRange(1), metavar="N", help="Fail if there are more rows.")
 @click.option(
     "--data-dir", metavar="DIR", help="Read the newest snapshot in this directory, without a server."
@@ -31,7 +31,7 @@ _Body = dict[str, Any]
 def query(
     call: Call, sql: str, stale: bool, rows_max: int | None, data_dir: str | None, snapshot_dir: str | None
 ) -> None:
-    """Answer a SELECT over all tables at one moment.
+    """Run a SELECT over a consistent view of all tables.
 
     Each row has the columns key, revision and time, and one for each field of its value. A value that is not
     a map is in the column value. For example: neumann-admin query "SELECT COUNT(*) FROM cities"
@@ -56,7 +56,7 @@ def _offline(
         assert data_dir is not None
         manifest, view = open_newest(settings.absolute(data_dir))
         made = time_text(manifest.time_ns) if manifest.time_ns else "the beginning"
-        call.note(f"snapshot {manifest.snapshot_id} of {made}; what was written since is not in it")
+        call.note(f"snapshot {manifest.snapshot_id} of {made}; later writes are not included")
     result = statement.run(
         view,
         manifest.point.index,

@@ -1,0 +1,139 @@
+"""The rows of a running node, as the Source of an export and the Destination of an import.
+
+A request that fails or has an unknown outcome is retried until --timeout, because a new leader may be
+elected. So every write here must be idempotent.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from email.utils import parsedate_to_datetime
+from typing import Any
+from urllib.parse import quote
+
+from neumann.cli.call import Call
+from neumann.cli.endpoint import Reply
+from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
+from neumann.format.limits import COMMAND_BYTES_MAX
+from neumann.format.times import NS_PER_S
+from neumann.recovery.targets import parse_time
+from neumann.transfer.importing import Put
+from neumann.transfer.sources import Row, SourceTime
+
+_PAGE_ROWS = 1000
+_RETRY_S = 0.2
+
+
+def count(rows: int) -> str:
+    """1 row; 2,500 rows."""
+    return f"{rows:,} row{'' if rows == 1 else 's'}"
+
+
+def path_of(*names: str) -> str:
+    """The HTTP path of a table, or of a row."""
+    return "/kv/" + "/".join(quote(name, safe="") for name in names)
+
+
+class NodeRows:
+    """See transfer.sources.Source and transfer.importing.Destination."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    def tables(self) -> list[str]:
+        """See Source."""
+        return list(self._request("GET", "/kv").body["tables"])
+
+    def pages(self, table: str, prefix: str = "", start: str = "") -> Iterator[list[Row]]:
+        """The rows of a table in key order. Each page is consistent in itself."""
+        params: dict[str, object] = {"prefix": prefix, "start": start, "limit": _PAGE_ROWS}
+        while True:
+            page = self._request("GET", path_of(table), params).body
+            yield [Row(table, row["key"], row["value"], row["revision"], row["time"]) for row in page["rows"]]
+            if page["cursor"] is None:
+                return
+            params["start"] = page["cursor"]
+
+    def rows(self, table: str, prefix: str) -> Iterator[Row]:
+        """See Source."""
+        return (row for page in self.pages(table, prefix) for row in page)
+
+    def get(self, table: str, key: str) -> Row | None:
+        """See Source."""
+        params = {"start": key, "limit": 1}
+        rows = self._request("GET", path_of(table), params).body["rows"]
+        return next(
+            (Row(table, key, r["value"], r["revision"], r["time"]) for r in rows if r["key"] == key), None
+        )
+
+    def index(self) -> int:
+        """See Source."""
+        return int(self._request("GET", "/kv").headers["x-neumann-index"])
+
+    def time(self) -> SourceTime:
+        """See Source. The node's clock counts; the local one only adds the fraction of a second."""
+        reply = self._request("GET", "/admin/cluster")
+        date_ns = int(parsedate_to_datetime(reply.headers["date"]).timestamp()) * NS_PER_S
+        forks = [one for one in reply.body["history"] if one["parent"] and one["fork_time"]]
+        restores = [(parse_time(one["fork_time"]), parse_time(one["created"])) for one in forks]
+        return SourceTime(min(max(time.time_ns(), date_ns), date_ns + NS_PER_S), restores)
+
+    def keys_from(self, table: str, start: str) -> list[str]:
+        """See Destination."""
+        return [row.key for row in next(self.pages(table, start=start))]
+
+    def write(self, puts: Sequence[Put]) -> dict[int, NeumannError]:
+        """See Destination."""
+        rows = [put._asdict() for put in puts]
+        for row in rows:
+            if row["expires_in"] is None:
+                del row["expires_in"]
+        return self._write("put", dict(enumerate(rows)))
+
+    def delete(self, rows: Sequence[Row]) -> None:
+        """Delete these rows."""
+        keys = {n: {"table": row.table, "key": row.key} for n, row in enumerate(rows)}
+        for error in self._write("delete", keys).values():
+            raise error
+
+    def _write(self, op: str, rows: dict[int, dict[str, Any]]) -> dict[int, NeumannError]:
+        """Write in as few batches as the cluster's limits allow. Returns the errors of refused rows."""
+        refused: dict[int, NeumannError] = {}
+        while rows:
+            body = json.dumps({"ops": [{op: row} for row in rows.values()]}, ensure_ascii=False).encode()
+            if len(body) <= COMMAND_BYTES_MAX or len(rows) == 1:
+                try:
+                    self._request("POST", "/kv", body=body)
+                    return refused
+                except (ConditionFailed, BadInput) as error:
+                    if failed := set(rows) if len(rows) == 1 else _failed(rows, error.detail):
+                        refused |= dict.fromkeys(failed, error)
+                        rows = {n: row for n, row in rows.items() if n not in failed}
+                        continue
+            items, middle = list(rows.items()), len(rows) // 2
+            return refused | self._write(op, dict(items[:middle])) | self._write(op, dict(items[middle:]))
+        return refused
+
+    def _request(
+        self, method: str, path: str, params: Mapping[str, object] | None = None, body: bytes | None = None
+    ) -> Reply:
+        deadline_s = time.monotonic() + self._call.timeout_s
+        while True:
+            try:
+                return self._call.node.request(method, path, params=params, body=body)
+            except (Unavailable, OutcomeUnknown) as error:
+                is_final = isinstance(error.__context__, KeyboardInterrupt | ConnectionRefusedError)
+                if is_final or time.monotonic() + _RETRY_S > deadline_s:
+                    raise
+                time.sleep(_RETRY_S)
+
+
+def _failed(rows: Mapping[int, Mapping[str, Any]], detail: Mapping[str, Any]) -> set[int]:
+    """The rows that the node's error names."""
+    if "failed" in detail:
+        return {n for number, n in enumerate(rows, 1) if number in detail["failed"]}
+    return {
+        n for n, row in rows.items() if (row["table"], row["key"]) == (detail.get("table"), detail.get("key"))
+    }

@@ -1,0 +1,66 @@
+"""Files that a user names for import and export: regular files, pipes and devices."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import IO, BinaryIO, TextIO
+
+_PRIVATE = 0o640
+"""The mode of data files and backups."""
+_OWNER_ONLY = 0o600
+
+
+@contextmanager
+def rewindable(file: BinaryIO) -> Iterator[BinaryIO]:
+    """The rest of `file`, from offset 0. A pipe is copied to an anonymous temporary file first."""
+    if file.seekable() and file.tell() == 0:
+        yield file
+        return
+    with tempfile.TemporaryFile() as copy:
+        shutil.copyfileobj(file, copy)
+        copy.seek(0)
+        yield copy
+
+
+def spool() -> IO[str]:
+    """An anonymous temporary file for text."""
+    return tempfile.TemporaryFile("w+", encoding="utf-8")
+
+
+@contextmanager
+def private_output(path: str) -> Iterator[TextIO]:
+    """A text file that appears at `path` only when it is complete. Its mode is 0640 or stricter, and never
+    wider than that of the file it replaces. A pipe or device is written directly."""
+    try:
+        old = os.stat(path)
+    except FileNotFoundError:
+        old = None
+    if old is not None and not stat.S_ISREG(old.st_mode):
+        with open(path, "w", encoding="utf-8", newline="") as file:
+            yield file
+        return
+    path = os.path.realpath(path)
+    temporary = f"{path}.{secrets.token_hex(4)}.tmp"  # in /tmp, another user could plant a predictable name
+    try:
+        number = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if old else _PRIVATE)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from None
+    try:
+        with open(number, "w", encoding="utf-8", newline="") as file:
+            if old is not None:
+                is_same_group = os.fstat(number).st_gid == old.st_gid
+                os.fchmod(number, old.st_mode & (_PRIVATE if is_same_group else _OWNER_ONLY))
+            yield file
+            file.flush()
+            os.fsync(number)
+        os.replace(temporary, path)
+    except BaseException:
+        with suppress(FileNotFoundError):
+            os.unlink(temporary)
+        raise
