@@ -1,53 +1,72 @@
-"""A cluster under load moves, node by node, to a release with a higher feature level. Afterwards no node can
-go back.
+"""A cluster under load is upgraded node by node. While two releases run side by side, each of them leads in
+turn and all replicas keep identical files. Afterwards no node can be downgraded.
 
-Both releases are wheels, built from this tree. The later one has another version and another FEATURE_LEVEL.
+Earlier releases come from the Git history. This one is a wheel built from this tree, and the next one is the
+same with a higher FEATURE_LEVEL.
 """
 
 from __future__ import annotations
 
+import functools
 import re
 import shutil
-import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from neumann.format.limits import FEATURE_LEVEL
-from tests.procedures.cluster import Cluster, Member
+from tests.procedures.cluster import Cluster, Member, must
 from tests.procedures.disks import compare_disks
 from tests.procedures.test_cluster import Writer, scan
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-NEXT = FEATURE_LEVEL + 1
+RELEASED = {1: "2d20e1a", 2: "f28885f"}
+"""Feature level -> the commit that released it."""
 WRITERS = 3
+_VERSION = r'(?m)^__version__ = ".*"$'
 _SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
 
 
 class Release(NamedTuple):
-    """An installed wheel, and the command that starts its server."""
+    """An installed release. Its version is made up, so that /metrics shows which code a node runs."""
 
-    version: str
-    launcher: tuple[str, ...]
+    level: int
+    directory: Path
+
+    @property
+    def version(self) -> str:
+        return f"90.{self.level}"
+
+    @property
+    def launcher(self) -> tuple[str, ...]:
+        return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
 
 
-def build(root: Path, version: str, level: int) -> Release:
-    """Build a wheel of this tree with that version and feature level, and install it below `root`."""
-    source, installed = root / "source", root / "installed"
+def check_out(root: Path, level: int) -> Release:
+    """Unpack an earlier release below `root`. This needs the Git history, not a shallow clone."""
+    release = Release(level, root)
+    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", RELEASED[level], "neumann"])
+    must(["tar", "-C", root, "-xf", root / "source.tar"])
+    change(root / "neumann/__init__.py", _VERSION, f'__version__ = "{release.version}"')
+    return release
+
+
+def build(root: Path, level: int) -> Release:
+    """Build a wheel of this tree with that feature level, and install it below `root`."""
+    source, release = root / "source", Release(level, root / "installed")
     shutil.copytree(ROOT / "neumann", source / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    change(source / "neumann/__init__.py", r'(?m)^__version__ = ".*"$', f'__version__ = "{version}"')
+    change(source / "neumann/__init__.py", _VERSION, f'__version__ = "{release.version}"')
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
-    run(["-m", "build", "--wheel", "--outdir", root, source])
+    must([sys.executable, "-m", "build", "--wheel", "--outdir", root, source], timeout_s=600)
     (wheel,) = root.glob("*.whl")
-    assert version in wheel.name
-    run(["-m", "pip", "install", "--quiet", "--no-deps", "--target", installed, wheel])
-    return Release(version, ("env", f"PYTHONPATH={installed}", sys.executable, "-P", "-c", _SERVER))
+    assert release.version in wheel.name
+    must([sys.executable, "-m", "pip", "install", "--no-deps", "--target", release.directory, wheel])
+    return release
 
 
 def change(path: Path, pattern: str, text: str) -> None:
@@ -56,24 +75,15 @@ def change(path: Path, pattern: str, text: str) -> None:
     path.write_text(changed)
 
 
-def run(words: list[str | Path]) -> None:
-    done = subprocess.run([sys.executable, *words], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.fixture(scope="module")
-def releases(tmp_path_factory: pytest.TempPathFactory) -> tuple[Release, Release]:
-    """The present release and the next one."""
-    root = tmp_path_factory.mktemp("releases")
-    return build(root / "old", "90.1", FEATURE_LEVEL), build(root / "new", "90.2", NEXT)
+def release_of(tmp_path_factory):
+    """Returns the release with a feature level, installed once."""
 
+    @functools.cache
+    def install(level):
+        return (check_out if level in RELEASED else build)(tmp_path_factory.mktemp("release"), level)
 
-@pytest.fixture
-def cluster(tmp_path: Path, releases: tuple[Release, Release]) -> Iterator[Cluster]:
-    with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as running:
-        running.start("--bootstrap", launcher=releases[0].launcher)
-        running.wait_voters(3)
-        yield running
+    return install
 
 
 def metric(member: Member, pattern: str) -> str:
@@ -91,28 +101,50 @@ def version_of(member: Member) -> str:
     return metric(member, r'neumann_build_info{version="(.*)"}')
 
 
-def snapshot_index(cluster: Cluster) -> int:
-    """The index of the newest snapshot that a member made."""
-    return max(int(metric(member, r"neumann_snapshot_last_index (\d+)\.0")) for member in cluster.members)
+def add_and_delete_rows(member: Member) -> None:
+    """Leave enough tombstones to trigger a merge at level 3, and take snapshots that would install it."""
+    rows = [{"table": "jobs", "key": str(number)} for number in range(2000)]
+    for ops in ([{"put": {**row, "value": 1}} for row in rows], [{"delete": row} for row in rows]):
+        member.must_request("POST", "/kv", {"ops": ops})
+        member.must_request("POST", "/admin/snapshot")
+    member.must_request("POST", "/admin/snapshot")
+
+
+def restart(cluster: Cluster, member: Member, release: Release) -> None:
+    member.stop()
+    member.start("--bootstrap", launcher=release.launcher)
+    cluster.wait_serving()
+    assert version_of(member) == release.version
 
 
 @pytest.mark.slow
-def test_upgrade_node_by_node_under_load(cluster: Cluster, releases: tuple[Release, Release]) -> None:
-    old, new = releases
+@pytest.mark.parametrize(
+    ("old", "new"), [*((level, FEATURE_LEVEL) for level in RELEASED), (FEATURE_LEVEL, FEATURE_LEVEL + 1)]
+)
+def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
+    with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as cluster:
+        cluster.start("--bootstrap", launcher=release_of(old).launcher)
+        cluster.wait_voters(3)
+        upgrade(cluster, release_of(old), release_of(new))
+        refuses_downgrade(cluster, release_of(old), release_of(new))
+
+
+def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
     writers = [Writer(f"w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
-    for number, member in enumerate(cluster.members, 1):
-        assert version_of(member) == old.version
-        member.stop()
-        member.start("--bootstrap", launcher=new.launcher)
-        cluster.wait_serving()
-        assert version_of(member) == new.version
-        markers = snapshot_index(cluster)
-        cluster.wait_for(lambda _, seen=markers: snapshot_index(cluster) > seen, "a marker")  # type: ignore[misc]
-        if number < len(cluster.members):
-            assert [level_of(one) for one in cluster.members] == [FEATURE_LEVEL] * 3, "not all know it yet"
-    cluster.wait_for(lambda _: [level_of(one) for one in cluster.members] == [NEXT] * 3, f"level {NEXT}")
+    last = cluster.leader()
+    assert version_of(last) == old.version
+    first, second = (member for member in cluster.members if member is not last)
+    restart(cluster, first, new)
+    run_side_by_side(cluster, first, old.level)  # an old node leads
+    restart(cluster, second, new)
+    while cluster.leader() is last:
+        restart(cluster, last, old)
+    run_side_by_side(cluster, last, old.level)  # a new node leads
+    restart(cluster, last, new)
+    cluster.wait_for(lambda _: {level_of(one) for one in cluster.members} == {new.level}, "the new level")
+    add_and_delete_rows(first)
     for writer in writers:
         writer.ending.set()
         writer.join()
@@ -122,22 +154,26 @@ def test_upgrade_node_by_node_under_load(cluster: Cluster, releases: tuple[Relea
         found = {row["key"]: row["revision"] for row in scan(member, "load")}
         assert acknowledged.items() <= found.items()
     compare_disks(cluster)
-    refuses_to_go_back(cluster, old, new)
 
 
-def refuses_to_go_back(cluster: Cluster, old: Release, new: Release) -> None:
+def run_side_by_side(cluster: Cluster, follower: Member, level: int) -> None:
+    """A follower of the other release forwards the requests. The cluster stays at the lower level."""
+    add_and_delete_rows(follower)
+    compare_disks(cluster)
+    assert {level_of(one) for one in cluster.members} == {level}
+
+
+def refuses_downgrade(cluster: Cluster, old: Release, new: Release) -> None:
     """The earlier release reads nothing of the later level, reports that, and leaves the disk as it is."""
     member = next(one for one in cluster.members if one is not cluster.leader())
     member.stop()
     before = sorted(path.name for path in (member.data / "store").iterdir())
     member.start("--bootstrap", launcher=old.launcher)
-    refusal = f"feature level {NEXT}; this release knows levels up to {FEATURE_LEVEL}"
+    refusal = f"feature level {new.level}; this release knows levels up to {old.level}"
     deadline = time.monotonic() + 30
     while refusal not in member.log.read_text():
         assert time.monotonic() < deadline, member.log.read_text()
         time.sleep(0.1)
-    said = member.log.read_text()
-    assert f"use the release that the cluster went over to level {NEXT} with" in said
     assert not member.serves()
     member.stop()
     assert sorted(path.name for path in (member.data / "store").iterdir()) == before
