@@ -1,0 +1,167 @@
+"""Issues node certificates from a small certificate authority in a directory. Needs the extra `certs`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from typing import Any, NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from neumann.config import NODE_ID
+from neumann.errors import BadInput, StorageFailed
+
+_HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
+_AUTHORITY_DAYS = 3650
+_CLOCKS_MAY_DIFFER = timedelta(hours=1)
+_NODE_LIFETIME = timedelta(days=825) - 2 * _CLOCKS_MAY_DIFFER
+"""macOS and iOS reject a certificate that is valid for more than 825 days, including the backdating."""
+_LOCAL = ("localhost", "127.0.0.1", "::1")
+_SIGNS_CERTIFICATES = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=True,
+    encipher_only=False,
+    decipher_only=False,
+)
+"""Strict clients, such as Python from 3.13 on, want this of an authority, and key identifiers of all."""
+
+
+class Issued(NamedTuple):
+    """The ids of the nodes that have new certificates, and when these expire."""
+
+    nodes: list[str]
+    expires: datetime
+
+
+def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
+    """Write ID.pem and ID.key for each "ID=HOST,HOST". The authority in `path` is created if missing."""
+    wanted = dict(_node(text) for text in nodes)
+    try:
+        os.makedirs(path, exist_ok=True)
+        key, authority = _authority(path)
+        until = min(datetime.now(UTC) + _NODE_LIFETIME, authority.not_valid_after_utc)
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+        for node_id, hosts in wanted.items():
+            own = ec.generate_private_key(ec.SECP256R1())
+            names = _alternative_names([node_id, *hosts, *_LOCAL])
+            usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+            made = (
+                _begin(node_id, authority.subject, own, until)
+                .add_extension(names, critical=False)
+                .add_extension(usage, critical=False)
+                .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+                .add_extension(issuer, critical=False)
+                .sign(key, hashes.SHA256())
+            )
+            _write(f"{path}/{node_id}.key", _private(own), 0o600)
+            _write(f"{path}/{node_id}.pem", made.public_bytes(serialization.Encoding.PEM), 0o644)
+    except OSError as error:
+        raise StorageFailed(f"cannot write {error.filename or path}: {error.strerror}") from error
+    return Issued(sorted(wanted), until)
+
+
+def _node(text: str) -> tuple[str, list[str]]:
+    node_id, _, hosts = text.partition("=")
+    listed = hosts.split(",")
+    if not NODE_ID.fullmatch(node_id) or not all(_is_ip(host) or _HOST.fullmatch(host) for host in listed):
+        raise BadInput(f"{text!r} is not ID=HOST", remedy="write it like n1=10.0.0.1, without a port")
+    if node_id == "ca":
+        raise BadInput(
+            "the files of a node named ca would replace ca.key and ca.pem", remedy="rename the node"
+        )
+    return node_id, listed
+
+
+def _is_ip(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """The authority in this directory; a new one if there is none."""
+    if os.path.exists(f"{path}/ca.key") or os.path.exists(f"{path}/ca.pem"):
+        return _read_authority(path)
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
+    made = (
+        _begin("neumann authority", name, key, datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_SIGNS_CERTIFICATES, critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    _write(f"{path}/ca.pem", made.public_bytes(serialization.Encoding.PEM), 0o644)
+    _write(f"{path}/ca.key", _private(key), 0o600)
+    return key, made
+
+
+def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """BadInput unless both files are there, and belong together."""
+    remedy = f"copy the cluster's ca.key and ca.pem to {path}; for a new authority, name an empty --dir"
+    try:
+        with open(f"{path}/ca.key", "rb") as file:
+            key: Any = serialization.load_pem_private_key(file.read(), None)
+        with open(f"{path}/ca.pem", "rb") as file:
+            authority = x509.load_pem_x509_certificate(file.read())
+    except (OSError, ValueError, TypeError) as error:  # the last one for a key with a password
+        raise BadInput(f"the authority in {path} can't be read: {error}", remedy=remedy) from error
+    if key.public_key() != authority.public_key():
+        raise BadInput(f"{path}/ca.key is not the key of ca.pem", remedy=remedy)
+    if authority.not_valid_after_utc <= datetime.now(UTC):
+        raise BadInput(f"{path}/ca.pem has expired", remedy="name an empty --dir for a new authority")
+    return key, authority
+
+
+def _begin(
+    name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime
+) -> x509.CertificateBuilder:
+    return (
+        x509.CertificateBuilder()
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.now(UTC) - _CLOCKS_MAY_DIFFER)
+        .not_valid_after(until)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _alternative_names(hosts: list[str]) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName(
+        [
+            x509.IPAddress(ip_address(host)) if _is_ip(host) else x509.DNSName(host)
+            for host in dict.fromkeys(hosts)
+        ]
+    )
+
+
+def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def _write(path: str, data: bytes, mode: int) -> None:
+    """Replace the file as a whole: a node may read it at any moment."""
+    part = f"{path}.part"
+    if os.path.lexists(part):
+        os.unlink(part)
+    with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    os.rename(part, path)

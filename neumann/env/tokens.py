@@ -1,0 +1,111 @@
+"""Bearer tokens and the tokens file.
+
+Each line of the file has a name, a role, the token's SHA-256 in hex, and optionally the time at which it
+expires. Lines that start with # are comments.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import secrets
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from neumann.config import NODE_ID, ROLES, parse_duration
+from neumann.errors import BadInput, ConfigError, StorageFailed
+
+_DIGEST = re.compile(r"[0-9a-fA-F]{64}")
+_DURATION = re.compile(r"[\d.]+[a-z]+")
+
+
+class Token(NamedTuple):
+    """What a node knows about a token."""
+
+    name: str
+    role: str
+    expires: datetime | None = None
+
+
+class NewToken(NamedTuple):
+    """A secret token, and its line for the tokens file."""
+
+    token: str
+    line: str
+
+
+def digest(token: str) -> str:
+    """The hash by which a node recognizes a token."""
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
+
+
+def parse_tokens(text: str, path: str) -> dict[str, Token]:
+    """The tokens of a file by digest. A ConfigError never quotes a line, which may hold a token."""
+    tokens: dict[str, Token] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        match line.split():
+            case []:
+                pass
+            case [first, *_] if first.startswith("#"):
+                pass
+            case [name, role, hashed] if role in ROLES and _DIGEST.fullmatch(hashed):
+                tokens[hashed.lower()] = Token(name, role)
+            case [name, role, hashed, end] if role in ROLES and _DIGEST.fullmatch(hashed) and _time(end):
+                tokens[hashed.lower()] = Token(name, role, _time(end))
+            case _:
+                raise ConfigError(
+                    f"security.tokens_file {path}, line {number} is not NAME ROLE SHA-256 [EXPIRES]",
+                    remedy=f"neumann-admin token-create writes such a line; roles are {', '.join(ROLES)}",
+                )
+    return tokens
+
+
+def create_token(name: str, role: str, expires: str = "", tokens_file: str = "") -> NewToken:
+    """Generate a token, and append its line to `tokens_file`. `expires` is a date, a time or a duration."""
+    if not NODE_ID.fullmatch(name):
+        raise BadInput(f"invalid token name {name!r}", remedy='use letters, digits, ".", "_" and "-"')
+    token = secrets.token_hex(32)
+    line = f"{name} {role} {digest(token)}"
+    if expires:
+        line += f" {_expiry(expires):%Y-%m-%dT%H:%M:%SZ}"
+    if tokens_file:
+        try:
+            _append(tokens_file, line)
+        except OSError as error:
+            raise StorageFailed(f"cannot write {tokens_file}: {error.strerror}") from error
+    return NewToken(token, line)
+
+
+def _time(text: str) -> datetime | None:
+    """An ISO 8601 date or time, in UTC unless it has an offset."""
+    try:
+        time = datetime.fromisoformat(text)
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        return None
+
+
+def _expiry(text: str) -> datetime:
+    now = datetime.now(UTC)
+    try:
+        end = now + timedelta(seconds=parse_duration(text)) if _DURATION.fullmatch(text) else _time(text)
+    except OverflowError:
+        end = None
+    if end is None or end <= now:
+        raise BadInput(
+            f"invalid expiry {text!r}; no token was created",
+            remedy="give a future date or time in UTC (2040-01-31), or a duration (90d)",
+        )
+    return end
+
+
+def _append(path: str, line: str) -> None:
+    with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.seek(0)
+        before = file.read()
+        if b"\0" in before:
+            raise BadInput(f"{path} is not UTF-8; no token was created", remedy="save it as UTF-8")
+        if before and not before.endswith(b"\n"):
+            file.write(b"\n")
+        file.write(f"{line}\n".encode())
