@@ -67,7 +67,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within 30 days"
+          summary: "The certificate of {{ $labels.instance }}, or an authority above it, expires within 30 days"
           description: >-
             Then no node and no client connects to it. `neumann-admin cert-create` makes new ones; copy them, and
             `neumann-admin reload`. docs/guides/security.md has the steps. Runbook: "Set-up".

@@ -159,7 +159,7 @@ def _status_text(status: dict[str, Any]) -> str:
         left_s = datetime.fromisoformat(expires).timestamp() - time.time()
         if left_s < _EXPIRES_SOON_S:
             what = f"ends at {expires}" if left_s > 0 else f"has ended at {expires}"
-            lines.append(f"the certificate of this node {what}: make new ones with neumann-admin cert-create")
+            lines.append(f"the certificate chain of this node {what}: renew it, then neumann-admin reload")
     if status.get("remedy"):
         lines.append(f"remedy: {status['remedy']}")
     return "\n".join(lines)

@@ -21,6 +21,7 @@ from neumann.format.rpc import error_from_wire
 DEFAULT_PORT = 9090
 _GRACE_S = 5.0
 _PARTIAL = 206
+_CERTIFICATE_EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 _READ_ONLY = ("/query", "/admin/verify")
 _SHOWN = {
     "/admin/snapshot": "/admin/snapshots",
@@ -160,10 +161,12 @@ class Endpoint:
                 connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout)
             connection.connect()
         except ssl.SSLError as error:
-            raise Unavailable(
-                f"no TLS with {self.url}: {error}",
-                remedy="--ca-file names the authority of the cluster's certificates, http:// a plain port",
-            ) from error
+            remedy = "--ca-file names the authority of the cluster's certificates, http:// a plain port"
+            if getattr(error, "verify_code", 0) == _CERTIFICATE_EXPIRED:
+                remedy = (
+                    "install a new certificate on the node, then send it SIGHUP (kill -HUP) or restart it"
+                )
+            raise Unavailable(f"no TLS with {self.url}: {error}", remedy=remedy) from error
         except OSError as error:
             raise Unavailable(
                 f"no node answers at {self.url}: {error.strerror or error}",

@@ -5,18 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 
-from neumann.cli import extras
 from neumann.config import Config, is_loopback, split_address
 from neumann.env.disk import RealDisk
+from neumann.env.tls import check_fit_for_peers
+from neumann.server.access import load
 
 _TOKEN_BYTES_MIN = 16
 
 
 def check_files(config: Config) -> None:
-    """ConfigError if a file that the configuration names is not what a start needs."""
-    with extras.needed("neumann-admin", "server"):
-        from neumann.server.access import load
-    load(RealDisk(), config)
+    """ConfigError if a file of [security] is invalid, or if peers would reject the certificate."""
+    certificates = load(RealDisk(), config).certificates
+    if config.node.others:
+        check_fit_for_peers(certificates, config)
 
 
 def careless(config: Config) -> list[str]:

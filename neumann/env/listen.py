@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import ssl
 from collections.abc import Callable
 
 from neumann.config import split_address
@@ -27,9 +28,16 @@ _TLS_BEGINS = b"\x16"
 
 class Listener:
     """`make` gives the protocol of each connection, and bounds them by `connections_max`. The places here
-    take an eighth more descriptors."""
+    take an eighth more descriptors. `rejected` gets the host and the error of each failed TLS handshake."""
 
-    def __init__(self, make: Callable[[], asyncio.BaseProtocol], tls: Tls, connections_max: int) -> None:
+    def __init__(
+        self,
+        make: Callable[[], asyncio.BaseProtocol],
+        tls: Tls,
+        connections_max: int,
+        rejected: Callable[[str, OSError], None] = lambda host, error: None,
+    ) -> None:
+        self._rejected = rejected
         self._make = make
         self._tls = tls
         self._sockets: list[socket.socket] = []
@@ -71,7 +79,7 @@ class Listener:
             oldest.cancel()
         while len(self._entering) < self._places:
             try:
-                accepted, _ = listening.accept()
+                accepted, peer = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
@@ -79,7 +87,7 @@ class Listener:
                     raise
                 self._pause(listening)
                 return
-            task = loop.create_task(self._enter(accepted))
+            task = loop.create_task(self._enter(accepted, str(peer[0]) if peer else ""))
             self._entering[task] = loop.time()
             task.add_done_callback(lambda ended: self._entering.pop(ended, None))
 
@@ -93,21 +101,27 @@ class Listener:
         if listening in self._sockets:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
-    async def _enter(self, accepted: socket.socket) -> None:
+    async def _enter(self, accepted: socket.socket, host: str) -> None:
         """Give the connection its protocol, after the TLS handshake if it has one."""
         try:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(_ENTERING_S):
                 certificates = self._tls.now
-                is_encrypted = certificates.mode != "off" and await _first_byte(accepted) == _TLS_BEGINS
+                first = await _first_byte(accepted) if certificates.mode != "off" else b""
+                is_encrypted = first == _TLS_BEGINS
                 if certificates.mode == "require" and not is_encrypted:
                     accepted.close()
+                    if first:  # a port probe sends nothing
+                        self._rejected(host, ConnectionError("the client does not use TLS"))
                     return
                 await asyncio.get_running_loop().connect_accepted_socket(
                     self._make, accepted, ssl=certificates.server if is_encrypted else None
                 )
-        except (OSError, TimeoutError):  # it went away, said nothing, or speaks no TLS of ours
+        except ssl.SSLError as error:
+            accepted.close()
+            self._rejected(host, error)
+        except (OSError, TimeoutError):  # it went away, or sent nothing
             accepted.close()
         except BaseException:
             accepted.close()

@@ -122,10 +122,12 @@ class _Link(asyncio.Protocol):
                 await loop.create_connection(lambda: self, place, port, ssl=context, server_hostname=name)
         except (OSError, TimeoutError) as error:
             if isinstance(error, ssl.SSLError | ssl.CertificateError):
-                self._tls.warn(self.address, error)
+                self._tls.handshake_failed(self.address, error)
             # uvloop closes a connection that was made just as we gave up, but doesn't tell its protocol.
             self.connection_lost(None)
             return False
+        if context is not None:
+            self._tls.handshake_succeeded(self.address)
         return True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

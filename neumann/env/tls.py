@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import ssl
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from neumann.config.keys import SecurityConfig
+from neumann.config.keys import Config, SecurityConfig, split_address
 from neumann.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -20,12 +21,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_REMEDY = "neumann-admin cert-create makes all three files"
+_REMEDY = "neumann-admin cert-create creates all three files"
+_FAILURE_S = 30.0
+"""How long a failed handshake is reported after its last occurrence."""
+_FAILURES_MAX = 16
 
 
 class Certificates(NamedTuple):
-    """What a process shows to others, and whom it believes. `mode` is [security] tls. `expires_s`: the end of
-    the own certificate, in seconds since 1970."""
+    """What a process shows to others, and whom it believes. `mode` is [security] tls. `expires_s`: when the
+    first certificate of its own chain expires, including the authority, in seconds since 1970."""
 
     mode: str = "off"
     server: ssl.SSLContext | None = None
@@ -55,17 +59,35 @@ class Tls:
 
     def __init__(self) -> None:
         self.now = Certificates()
-        self._warned: dict[str, str] = {}
+        self._failures: dict[str, tuple[str, float]] = {}
 
-    def warn(self, address: str, error: Exception) -> None:
-        """Say once why a node can't be reached with TLS."""
-        if self._warned.get(address) != str(error):
-            self._warned[address] = str(error)
-            log.warning("no TLS with %s: %s", address, error)
+    def handshake_failed(self, peer: str, error: Exception) -> None:
+        """Record a failed handshake with another node. It is logged once while it keeps failing."""
+        problem = f"TLS handshake with {peer} failed: {describe(error)}"
+        self.failures()  # drops the old ones
+        if peer in self._failures or len(self._failures) < _FAILURES_MAX:
+            if peer not in self._failures:
+                log.warning("%s", problem)
+            self._failures[peer] = problem, time.monotonic()
+
+    def handshake_succeeded(self, peer: str) -> None:
+        """Forget a failure."""
+        self._failures.pop(peer, None)
+
+    def failures(self) -> list[str]:
+        """The recent failed handshakes with other nodes."""
+        oldest_s = time.monotonic() - _FAILURE_S
+        self._failures = {peer: last for peer, last in self._failures.items() if last[1] > oldest_s}
+        return [problem for problem, _ in self._failures.values()]
 
     def use(self, certificates: Certificates) -> None:
         """Use these for new connections."""
         self.now = certificates
+
+
+def describe(error: Exception) -> str:
+    """Why a handshake failed, without OpenSSL's source locations."""
+    return str(getattr(error, "verify_message", None) or getattr(error, "reason", None) or error)
 
 
 class Credentials(NamedTuple):
@@ -92,29 +114,67 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
             f"security.tls_cert_file: {files} can't be used: {error}", remedy=_REMEDY
         ) from error
     server.verify_mode = ssl.CERT_OPTIONAL
+    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    verifier = client_context(security.tls_ca_file)
+    verifier.check_hostname = False
     try:
-        own = _greet_oneself(server, client_context(security.tls_ca_file))
+        dialler = _handshake(server, verifier)
     except ssl.SSLError as error:
-        text = f"{security.tls_cert_file} is refused by {security.tls_ca_file}: {error.verify_message}"  # type: ignore[attr-defined]
+        text = f"{security.tls_cert_file} is refused by {security.tls_ca_file}: {describe(error)}"
         raise ConfigError(f"security.tls_cert_file: {text}", remedy=_REMEDY) from error
+    own = dialler.getpeercert() or {}
     if node_id and _common_name(own) != node_id:
         text = (
             f"{security.tls_cert_file} is the certificate of {_common_name(own)}, and this node is {node_id}"
         )
         raise ConfigError(f"security.tls_cert_file: {text}", remedy="copy the files of this node")
-    return Certificates(security.tls, server, client, int(ssl.cert_time_to_seconds(own["notAfter"])))
+    expires_s = min(map(_expiry_s, _chain(dialler, server)))
+    return Certificates(security.tls, server, client, expires_s)
 
 
-def _greet_oneself(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-    """Let both sides shake hands in memory. Returns the certificate as a client sees it."""
-    client.check_hostname = False
+def check_fit_for_peers(certificates: Certificates, config: Config) -> None:
+    """ConfigError if other nodes would reject this node's certificate. It only matters once they use TLS."""
+    server, client = certificates.server, certificates.client
+    if certificates.mode not in ("prefer", "require") or server is None or client is None:
+        return
+    host = split_address(config.node.advertise)[0]
+    try:
+        _handshake(server, client, host)
+    except (ssl.SSLError, ValueError) as error:
+        raise ConfigError(
+            f"security.tls_cert_file: peers would reject {config.security.tls_cert_file}: {describe(error)}",
+            remedy="a node's certificate needs the extended key usages serverAuth and clientAuth, "
+            f"and {host} as a subject alternative name",
+        ) from error
+
+
+def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> ssl.SSLObject:
+    """Run a handshake in memory, and return the client's side."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialler = client.wrap_bio(to_client, to_server)
+    dialler = client.wrap_bio(to_client, to_server, server_hostname=host)
     listener = server.wrap_bio(to_server, to_client, server_side=True)
-    for side in (dialler, listener, dialler, listener):
+    for side in (dialler, listener) * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return dialler.getpeercert() or {}
+    return dialler
+
+
+def _chain(dialler: ssl.SSLObject, trusting: ssl.SSLContext) -> Iterator[Mapping[str, Any]]:
+    """The verified chain, then its issuers in the trusted file, where verification stops early."""
+    # The public get_verified_chain() needs Python 3.13, and returns DER, which we could not parse.
+    chain = [each.get_info() for each in dialler._sslobj.get_verified_chain()]  # type: ignore[attr-defined]
+    yield from chain
+    last, authorities = chain[-1], trusting.get_ca_certs()
+    while last["issuer"] != last["subject"] and (
+        issuers := [each for each in authorities if each["subject"] == last["issuer"]]
+    ):
+        last = max(issuers, key=_expiry_s)
+        authorities.remove(last)
+        yield last
+
+
+def _expiry_s(certificate: Mapping[str, Any]) -> int:
+    return int(ssl.cert_time_to_seconds(certificate["notAfter"]))
 
 
 def tls_of(security: SecurityConfig) -> Tls:
@@ -132,6 +192,7 @@ def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl
         raise ConfigError(
             f"the certificate authority {ca_file} can't be read: {error}", remedy=_REMEDY
         ) from error
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority may be an intermediate one
     if cert_file:
         try:
             context.load_cert_chain(cert_file, key_file or None, password=_no_password)

@@ -2,6 +2,9 @@
 
 running.py    starts and stops a node with its servers
 
+access.py     authentication and roles on both ports
+audit.py      the log of admin operations and denied requests
+
 These files serve MessagePack-RPC:
 
 rpc.py        connections of clients and peers

@@ -1,37 +1,40 @@
-"""Who may do what, on both ports.
+"""Authentication and authorization on both ports.
 
-A caller is a node, which proves itself by its certificate, or has a token with a name and a role. Each HTTP
-route and each RPC method names the role that it needs. Where nothing is asked for a credential, a caller
-without one may do everything that needs no certificate.
+A caller is a node, identified by its certificate, or has a token with a name and a role. Each HTTP route and
+each RPC method names the role that it requires.
 
-HTTP asks for a token as soon as a token file is configured. Port 7878 asks with `tls = "require"`. On
-the way there, with `accept` and `prefer`, connections that `require` would refuse are counted by host.
+HTTP requires a token as soon as a token file is configured. Port 7878 requires a credential only with
+`tls = "require"`. During the rollout, with `accept` and `prefer`, the connections that `require` would refuse
+are counted by host.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from neumann.config import ROLES, Config, decode
+from neumann.env.clock import RealClock
 from neumann.env.doors import Files
 from neumann.env.files import read_file
-from neumann.env.tls import Certificates, Tls, is_encrypted, load_certificates
+from neumann.env.tls import Certificates, Tls, describe, is_encrypted, load_certificates
+from neumann.env.tokens import Token, digest, parse_tokens
 from neumann.errors import ConfigError, Forbidden, Unauthorized
 from neumann.format.times import NS_PER_S, time_text
 from neumann.node import counting
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, OPERATIONS
 from neumann.node.lines import BESIDE
 from neumann.replica.reader import READ_INDEX
+from neumann.server.audit import Denials
 
 log = logging.getLogger(__name__)
 
 ANYBODY, NODE = "anybody", "node"
 _EVERYTHING = ROLES["operate"] | {NODE}
 _UNPROTECTED_MAX = 1000
+_EXPIRY_CHECK_S = 1.0
 
 _OPERATIONS = {
     **{ANY_NODE + name: operation for name, operation in OPERATIONS.items()},
@@ -54,13 +57,15 @@ ADMINISTRATIVE = frozenset(method for method, operation in _OPERATIONS.items() i
 
 
 class Caller(NamedTuple):
-    """Who calls: the name of a node or token, and what it may do."""
+    """The name of a node or token, and its rights. `problem`, of audit.REASONS, explains a denial."""
 
     name: str
     may: frozenset[str]
+    problem: str = "forbidden"
 
 
-NOBODY = Caller("", frozenset())
+NOBODY = Caller("", frozenset(), "missing")
+_UNKNOWN = Caller("", frozenset(), "invalid")
 
 
 def methods_for(may: frozenset[str]) -> frozenset[str]:
@@ -69,9 +74,9 @@ def methods_for(may: frozenset[str]) -> frozenset[str]:
 
 
 class Loaded(NamedTuple):
-    """What the files of the section [security] hold. `tokens`: SHA-256 of a token -> who has it."""
+    """What the files of the section [security] hold. `tokens` are by digest."""
 
-    tokens: Mapping[str, Caller]
+    tokens: Mapping[str, Token]
     certificates: Certificates
     requires_token: bool = False
     """A token file is configured. It may hold no token: then no token is valid."""
@@ -81,15 +86,15 @@ OPEN = Loaded({}, Certificates())
 
 
 def load(files: Files, config: Config) -> Loaded:
-    """Read the files of [security]; ConfigError if one is not right."""
+    """Read the files of [security]; ConfigError if one is invalid."""
     security = config.security
-    callers: dict[str, Caller] = {}
+    tokens: dict[str, Token] = {}
     if security.token_file:
-        callers[_digest(_read_token(files, security.token_file))] = Caller("token_file", ROLES["operate"])
+        tokens[digest(_read_token(files, security.token_file))] = Token("token_file", "operate")
     if security.tokens_file:
-        callers |= _read_tokens(files, security.tokens_file)
+        tokens |= parse_tokens(_read(files, "tokens_file", security.tokens_file), security.tokens_file)
     requires_token = bool(security.token_file or security.tokens_file)
-    return Loaded(callers, load_certificates(security, config.node.id), requires_token)
+    return Loaded(tokens, load_certificates(security, config.node.id), requires_token)
 
 
 class Access:
@@ -97,11 +102,13 @@ class Access:
 
     def __init__(self, loaded: Loaded = OPEN, tls: Tls | None = None) -> None:
         self.tls = tls or Tls()
-        self._loaded = loaded
-        self._unprotected: dict[tuple[str, str], int] = {}
+        self.denials = Denials()
         self.changed: list[Callable[[], None]] = []
-        """Called after `use`: open connections are judged again."""
-        self.tls.use(loaded.certificates)
+        """Called after a reload and when a token expires, to check the open connections again."""
+        self._unprotected: dict[tuple[str, str], int] = {}
+        self._clock = RealClock()
+        self._expiry: asyncio.TimerHandle | None = None
+        self.use(loaded)
 
     @property
     def loaded(self) -> Loaded:
@@ -109,11 +116,30 @@ class Access:
         return self._loaded
 
     def use(self, loaded: Loaded) -> None:
-        """Let other tokens and certificates count from now on, on open connections too."""
+        """Apply these tokens and certificates, to open connections too."""
         self._loaded = loaded
         self.tls.use(loaded.certificates)
+        self._watch_expiry()
         for changed in self.changed:
             changed()
+
+    def _watch_expiry(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        ends = [token.expires.timestamp() for token in self._loaded.tokens.values() if token.expires]
+        if next_s := min((end_s for end_s in ends if end_s > self._now_s()), default=None):
+            self._await_expiry(next_s)
+
+    def _await_expiry(self, end_s: float) -> None:
+        left_s = end_s - self._now_s()
+        if left_s <= 0:
+            self.use(self._loaded)
+        else:  # in short steps, because the wall clock can jump
+            loop = asyncio.get_running_loop()
+            self._expiry = loop.call_later(min(left_s, _EXPIRY_CHECK_S), self._await_expiry, end_s)
+
+    def _now_s(self) -> float:
+        return self._clock.wall_ns() / NS_PER_S
 
     @property
     def is_closed(self) -> bool:
@@ -124,7 +150,22 @@ class Access:
         """Who has this token, or this name in its certificate. `is_node` knows the names of the nodes."""
         if certificate and is_node(certificate):
             return Caller(certificate, _EVERYTHING)
-        return self._loaded.tokens.get(_digest(token), NOBODY) if token else NOBODY
+        known = self._loaded.tokens.get(digest(token)) if token else None
+        if known is None:
+            return _UNKNOWN if token or certificate else NOBODY
+        if known.expires is not None and known.expires.timestamp() <= self._now_s():
+            return Caller(known.name, frozenset(), "expired")
+        return Caller(known.name, ROLES[known.role])
+
+    def deny(self, port: str, caller: Caller, host: str, request: str) -> None:
+        """Count and log a denied request."""
+        self.denials.add(port, caller.problem, caller.name, host, request)
+
+    def handshake_failed(self, port: str, host: str, error: OSError) -> None:
+        """Count and log a connection that failed TLS. On the RPC port, a certificate is usually a node's."""
+        self.denials.add(port, "tls", "", host, f"{port.upper()} connection: {describe(error)}")
+        if port == "rpc" and hasattr(error, "verify_message"):
+            self.tls.handshake_failed(host, error)
 
     def judge(self, port: str, transport: asyncio.BaseTransport, caller: Caller) -> None:
         """Count what `require` would refuse, and log the first time of each host."""
@@ -148,6 +189,7 @@ class Access:
         """The numbers for /metrics."""
         return {
             "unprotected_total": self._unprotected,
+            "access_denied_total": self.denials.counts,
             "certificate_expiry_timestamp_seconds": self._loaded.certificates.expires_s,
         }
 
@@ -167,12 +209,16 @@ def allows(caller: Caller, role: str) -> bool:
 
 
 def refusal(caller: Caller, role: str, what: str) -> Unauthorized:
-    """The error for a caller that may not: Forbidden if it is known."""
+    """The error for a denied request: Forbidden if the caller is authenticated."""
     needed = "the certificate of a node" if role == NODE else f"a token with the role {role}"
     if caller.may:
-        return Forbidden(f"{what} needs {needed}, and {caller.name} is none", remedy="use another token")
+        text = f"permission denied: {what} needs {needed}, which {caller.name} does not have"
+        return Forbidden(text, remedy="use another token")
+    if caller.problem == "expired":
+        text = f"{what} needs {needed}, and the token {caller.name} has expired"
+        return Unauthorized(text, remedy="create a new one with neumann-admin token-create")
     return Unauthorized(
-        f"{what} needs {needed}",
+        f"{what} needs {needed}" + ("; the credential is unknown or revoked" if caller is _UNKNOWN else ""),
         remedy="send Authorization: Bearer ..., use --token-file, or neumann.connect(..., token=...)",
     )
 
@@ -181,15 +227,6 @@ def host_of(transport: asyncio.BaseTransport | None) -> str:
     """The address of the other end, without its port."""
     peer = transport.get_extra_info("peername") if transport is not None else None
     return str(peer[0]) if peer else "a client that has gone"
-
-
-def log_call(caller: Caller, host: str, call: str, result: object) -> None:
-    """Who did what: one line for an administrative call, also if it failed or was refused."""
-    log.info("%s: %.200s: %s", f"{caller.name} at {host}" if caller.name else host, call, result)
-
-
-def _digest(token: str) -> str:
-    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
 
 
 def _read(files: Files, key: str, path: str) -> str:
@@ -204,22 +241,3 @@ def _read_token(files: Files, path: str) -> str:
     if not token or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(f"security.token_file {path} does not hold one word", remedy="write a random token")
     return token
-
-
-def _read_tokens(files: Files, path: str) -> dict[str, Caller]:
-    """Each line has a name, a role, and the SHA-256 of the token in hex. Lines with # are remarks."""
-    callers: dict[str, Caller] = {}
-    for number, line in enumerate(_read(files, "tokens_file", path).splitlines(), 1):
-        words = line.split()
-        if not words or words[0].startswith("#"):
-            continue
-        is_whole = (
-            len(words) == 3 and len(words[2]) == 64 and not set(words[2].lower()) - set("0123456789abcdef")
-        )
-        if not is_whole or words[1] not in ROLES:
-            raise ConfigError(
-                f"security.tokens_file {path}, line {number} has no name, role and SHA-256",
-                remedy=f"neumann-admin token-create makes such a line; roles are {', '.join(ROLES)}",
-            )
-        callers[words[2].lower()] = Caller(words[0], ROLES[words[1]])
-    return callers

@@ -54,11 +54,16 @@ class AdminRoutes:
 
     @route("GET", "/health", "anybody")
     async def get_health(self, request: Request, inputs: Inputs) -> Answer:
-        """200 if this node serves requests; otherwise 503, with the reason and the remedy."""
+        """200 if this node serves requests; otherwise 503, with the reason and the remedy. `tls_errors` lists
+        recent failed handshakes with other nodes, if there are any."""
         serves, reason, remedy = self._node.serving()
+        failures = self._reload.access.tls.failures()
+        body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
         if serves:
-            return answer({"serving": True})
-        body = {"serving": False, "error": reason, "code": "unavailable", "remedy": remedy}
+            return answer(body)
+        if failures:
+            reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
+        body |= {"error": reason, "code": "unavailable", "remedy": remedy}
         return answer(body, status=503, headers={"Retry-After": "1"})
 
     @route("GET", "/health/live", "anybody")
@@ -121,7 +126,12 @@ async def serve(
     runner = web.ServerRunner(general, shutdown_timeout=_CLOSE_S)
     await runner.setup()
     quick = QuickServer(dispatch, limits, general)
-    listener = Listener(quick.accept, reload.access.tls, config.limits.connections_max)
+    listener = Listener(
+        quick.accept,
+        reload.access.tls,
+        config.limits.connections_max,
+        partial(reload.access.handshake_failed, "http"),
+    )
     ends = (
         partial(quick.close, _CLOSE_S),
         runner.cleanup,

@@ -8,10 +8,11 @@ from __future__ import annotations
 import logging
 
 from neumann.env.tls import name_of_peer
-from neumann.errors import BadInput, NeumannError, Unauthorized, Unavailable
+from neumann.errors import BadInput, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format.times import NS_PER_S
 from neumann.node.node import Node
-from neumann.server.access import NOBODY, Access, Caller, allows, host_of, log_call, refusal
+from neumann.server.access import NOBODY, Access, Caller, allows, host_of, refusal
+from neumann.server.audit import log_call
 from neumann.server.connections import Connections
 from neumann.server.http import HttpCounters, error_answer
 from neumann.server.origin import check_origin, host_names
@@ -26,6 +27,7 @@ GUARDING_HEADERS = {
 """Every answer has them, so that a browser runs nothing of it, frames it nowhere and keeps no copy."""
 _NOWHERE = "unknown"
 """In the metrics: all that is no route."""
+_OTHER_ORIGIN = Caller("", frozenset())
 
 _log = logging.getLogger("neumann.http")
 
@@ -43,8 +45,8 @@ class Dispatch:
         self._connections = connections
         self._names = host_names(node.config)
         self._clock = node.env.clock
-        self._streams: dict[Request, Route] = {}
-        access.changed.append(self._judge_streams)
+        self._in_flight: dict[Request, Route] = {}
+        access.changed.append(self._check_in_flight)
         self.common_headers = {"X-Neumann-Node": node.config.node.id, **GUARDING_HEADERS}
         """Those of every answer."""
 
@@ -63,15 +65,23 @@ class Dispatch:
         caller, host = NOBODY, host_of(request.connection.transport) if is_logged else ""
         reply: Reply
         try:
-            check_origin(request.method, request.headers, None if self._access.asks_http() else self._names)
+            names = None if self._access.asks_http() else self._names
+            try:
+                check_origin(request.method, request.headers, names)
+            except Forbidden:
+                caller = _OTHER_ORIGIN
+                raise
             caller = self._caller(request)
             self._admit(request, route, caller)
             if route is None:
                 reply = _no_route(request, sorted(methods))
             else:
-                if route.streams is not None:
-                    self._streams[request] = route
+                self._in_flight[request] = route
                 reply = await route.answer(owner, request, placed)
+        except Unauthorized as error:
+            is_logged, target = False, route.plain_path if route is not None else _NOWHERE
+            self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")
+            reply = error_answer(error)
         except NeumannError as error:
             reply = error_answer(error)
         except InParts:
@@ -81,9 +91,9 @@ class Dispatch:
             reply = error_answer(NeumannError(f"this is a bug in neumann: {error!r:.200}"))
         finally:
             self._connections.end(request.connection)
-            self._streams.pop(request, None)
+            self._in_flight.pop(request, None)
         if is_logged:
-            log_call(caller, host, f"{method} {request.path}", reply.status)
+            log_call(caller.name, host, f"{method} {request.path:.200}", [request.inputs or {}], reply.status)
         path = route.plain_path if route is not None else _NOWHERE
         self._counters.count(path, reply.status, self._clock.monotonic_ns() - started_ns)
         return reply
@@ -99,7 +109,9 @@ class Dispatch:
             raise Unauthorized(
                 "this connection is from before a reload", remedy="connect again, with https://"
             )
-        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        token = request.headers.get("Authorization", "")
+        if token[:7].lower() == "bearer ":
+            token = token[7:].lstrip(" ")
         caller = access.caller(token, name_of_peer(transport), self._node.is_member)
         access.judge("HTTP", transport, caller)
         return caller
@@ -110,9 +122,12 @@ class Dispatch:
         if self._access.asks_http() and not allows(caller, role):
             raise refusal(caller, role, f"{request.method} {request.path}")
 
-    def _judge_streams(self) -> None:
-        """Cut off the streams of callers that a reload has locked out."""
-        for request, route in list(self._streams.items()):
+    def _check_in_flight(self) -> None:
+        """Cut off the streams and slow requests of callers that have lost access. A reload that locks out its
+        own caller still gets its response."""
+        for request, route in list(self._in_flight.items()):
+            if route.path == "/admin/reload":
+                continue
             transport = request.connection.transport
             try:
                 self._admit(request, route, self._caller(request))

@@ -42,7 +42,10 @@ METRICS: dict[str, Spec] = {
     "serving": Spec("1 if this node serves requests; the label says why not", ("reason",)),
     "loop_stall_seconds": Spec("how late the event loop runs a timer"),
     "unprotected_total": Spec('greetings that tls = "require" would refuse', ("what", "host")),
-    "certificate_expiry_timestamp_seconds": Spec("when this node's certificate expires; 0: it has none"),
+    "certificate_expiry_timestamp_seconds": Spec(
+        "when the first certificate in this node's chain expires, including the authority; 0: no TLS"
+    ),
+    "access_denied_total": Spec("denied requests and failed TLS handshakes", ("port", "reason")),
     "http_requests_total": Spec("answered HTTP requests", ("route", "code")),
     "http_request_seconds": Spec("time from an HTTP request to its answer", ("route",)),
     "is_leader": Spec("1 on the leader"),

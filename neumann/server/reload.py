@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from neumann.config import Change, Changes, Config, changes
+from neumann.env.tls import check_fit_for_peers
 from neumann.errors import NeumannError, RefusedByState
 from neumann.node.node import Node
 from neumann.server.access import Access, Loaded, load
@@ -89,6 +90,9 @@ class Reload:
         """
         found = changes(self._node.config, settings.read())
         loaded, running = load(self._node.env.disk, found.config), self._node.config.security
+        replica = self._node.replica
+        if found.config.node.others or (replica is not None and len(replica.raft.configuration.members) > 1):
+            check_fit_for_peers(loaded.certificates, found.config)
         if loaded.tokens != self.access.loaded.tokens:
             for key in ("token_file", "tokens_file"):
                 path = getattr(found.config.security, key)

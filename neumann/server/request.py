@@ -36,7 +36,7 @@ class Connection(Protocol):
 class Request:
     """A request that has come whole."""
 
-    __slots__ = ("_body", "connection", "headers", "method", "path", "query")
+    __slots__ = ("_body", "connection", "headers", "inputs", "method", "path", "query")
 
     def __init__(
         self,
@@ -51,6 +51,8 @@ class Request:
         """Both as they were sent, with %XX."""
         self.headers = headers
         self.connection = connection
+        self.inputs: Mapping[str, object] | None = None
+        """The validated inputs, for the audit log."""
         self._body = body
 
     async def read(self) -> bytes:

@@ -109,6 +109,7 @@ class Route:
         """Run the handler of `owner`. `placed`: the parts of the path in {}."""
         inputs = await self._read_inputs(request)
         inputs.update(placed)
+        request.inputs = inputs
         reply = await self.handler(owner, request, inputs)
         content_type = reply.headers["Content-Type"].partition(";")[0]
         assert reply.status >= 400 or (reply.status, content_type) in self._declared, (

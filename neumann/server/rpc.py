@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, cast
 
 import msgpack
@@ -45,10 +46,10 @@ from neumann.server.access import (
     NOBODY,
     Access,
     host_of,
-    log_call,
     methods_for,
     refusal,
 )
+from neumann.server.audit import log_call
 from neumann.server.gathered import GatheredWrites
 
 log = logging.getLogger(__name__)
@@ -83,7 +84,10 @@ class RpcServer:
         self.packer = rpc.RunPacker()
         self._last_page: tuple[Page | None, bytes] = None, b""
         self._listener = Listener(
-            lambda: _Connection(self), self.access.tls, node.config.limits.connections_max
+            lambda: _Connection(self),
+            self.access.tls,
+            node.config.limits.connections_max,
+            partial(self.access.handshake_failed, "rpc"),
         )
 
     async def listen(self, address: str) -> None:
@@ -106,7 +110,7 @@ class RpcServer:
 
     def _judge_again(self) -> None:
         for connection in list(self.connections):
-            connection.judge()
+            connection.judge_again()
 
     async def close(self) -> None:
         """Stop listening and end all connections."""
@@ -170,6 +174,14 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None and access.tls.now.would_refuse(self._transport):
             self.abort()
 
+    def judge_again(self) -> None:
+        """End the connection if its caller has lost a right, so that no request in flight, such as a watch,
+        returns newer data."""
+        had = self._caller.may if self._methods is not None else {"read"}
+        self.judge()
+        if self._methods is not None and not had <= self._caller.may:
+            self.abort()
+
     def _is_refused(self, method: str) -> bool:
         """Look again before a refusal: the caller may be a node that has become a member meanwhile."""
         if self._name:
@@ -181,16 +193,15 @@ class _Connection(asyncio.Protocol):
         self._token = params[1] if len(params) > 1 and type(params[1]) is str else ""
         self.judge()
         if self._transport is not None:
-            self._server.access.judge("RPC", self._transport, self._caller)
+            access = self._server.access
+            access.judge("RPC", self._transport, self._caller)
+            if self._token and not self._caller.may and access.is_closed:
+                access.deny("rpc", self._caller, self._host, "hello")
 
-    def _refusal(self, method: str) -> NeumannError:
-        error = refusal(self._caller, METHODS.get(method, "operate"), method)
-        self._log_call(method, error.code)
-        return error
-
-    def _log_call(self, method: object, result: str) -> None:
-        if type(method) is str and method in ADMINISTRATIVE:
-            log_call(self._caller, self._host, method, result)
+    def _refusal(self, method: object) -> NeumannError:
+        name = method if type(method) is str and method in METHODS else "an unknown method"
+        self._server.access.deny("rpc", self._caller, self._host, name)
+        return refusal(self._caller, METHODS.get(name, "operate"), name)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -399,13 +410,15 @@ class _Connection(asyncio.Protocol):
             failure = NeumannError(f"{method} failed on this node: {error!r}", remedy="see the node's log")
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(failure), None))
         finally:
-            self._log_call(method, result)
+            if type(method) is str and method in ADMINISTRATIVE:
+                log_call(self._caller.name, self._host, method, params, result)
         if self._transport is not None:
             self._transport.write(packed)
 
     async def _perform(self, method: str, params: Sequence[Any]) -> Any:
         if self._name and method in _NAMES_ITSELF and params[:1] != (self._name,):
-            raise Forbidden(f"{method} of {params[:1]} came with the certificate of {self._name}")
+            self._server.access.deny("rpc", self._caller, self._host, method)
+            raise Forbidden(f"{method} of {params[:1]!r:.80} came with the certificate of {self._name}")
         match method, params:
             case "hello", (int() as version, _, cluster_id, timeline):
                 return _hello(self._node, version, cluster_id, timeline)

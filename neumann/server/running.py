@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import traceback
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
@@ -15,11 +16,14 @@ from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.env.listen import check_bindable
 from neumann.env.programs import Programs
-from neumann.errors import NeumannError
+from neumann.env.tls import check_fit_for_peers
+from neumann.errors import ConfigError, NeumannError
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import access, protection, rpc
 from neumann.server.reload import Reload, Settings
+
+log = logging.getLogger(__name__)
 
 
 class Running(NamedTuple):
@@ -57,6 +61,11 @@ async def running(
         if address:  # before anything on disk changes
             check_bindable(f"node.{key}", address)
     guard = access.Access(access.load(RealDisk(), config))
+    if own.others:
+        try:
+            check_fit_for_peers(guard.loaded.certificates, config)
+        except ConfigError as error:  # it may still reach some peers, and a reload can fix it
+            log.warning("%s", error)
     async with contextlib.AsyncExitStack() as stack:
         node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
         stack.push_async_callback(node.stop)

@@ -48,5 +48,5 @@ def test_a_certificate_that_ends_soon_has_a_line() -> None:
         return _status_text({"verdict": "SAFE", "reason": "well", "certificate_expires": expires})
 
     assert "certificate" not in shown(31)
-    assert "the certificate of this node ends at 20" in shown(29)
+    assert "the certificate chain of this node ends at 20" in shown(29)
     assert "has ended at 20" in shown(-1)

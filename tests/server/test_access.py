@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import shutil
 import ssl
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,13 +25,14 @@ import neumann
 from neumann.cli import verbs
 from neumann.config import ROLES, Config, SecurityConfig
 from neumann.env.tls import client_context
-from neumann.errors import ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
+from neumann.env.tokens import create_token, parse_tokens
+from neumann.errors import BadInput, ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format import command, rpc
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server import rpc as rpc_server
-from neumann.server.access import ANYBODY, METHODS, Access, load
+from neumann.server.access import METHODS, Access, load
 from neumann.server.connections import Connections
 from neumann.server.reload import Reload
 from neumann.server.routes import routes_of
@@ -108,18 +111,70 @@ async def closed(node_config: Config, tmp_path: Path) -> AsyncIterator[Closed]:
         yield found
 
 
+def by_name(table):
+    return {name.strip(): role for role, names in table.items() for name in names.split(",")}
+
+
+# Stated here, and not derived from the code: a wrong role in a declaration must fail a test.
+ALLOWED = {
+    "anybody": {"", "stranger", "metrics", "read", "write", "backup", "operate", "n2"},
+    "metrics": {"metrics", "read", "write", "backup", "operate", "n2"},
+    "read": {"read", "write", "backup", "operate", "n2"},
+    "write": {"write", "operate", "n2"},
+    "backup": {"backup", "operate", "n2"},
+    "operate": {"operate", "n2"},
+    "node": {"n2"},
+}
+ROUTE_ROLES = by_name(
+    {
+        "anybody": "GET /health, GET /health/live, GET /",
+        "metrics": """GET /metrics, GET /openapi.json, GET /admin/status, GET /admin/cluster,
+            GET /admin/archive, GET /admin/verify, GET /admin/snapshots, GET /admin/restore-points,
+            GET /admin/members, GET /admin/backups""",
+        "read": "GET /kv, GET /kv/{table}, GET /kv/{table}/{key}, POST /query, GET /admin/stats",
+        "write": "POST /kv, PUT /kv/{table}/{key}, DELETE /kv/{table}/{key}",
+        "backup": """POST /admin/snapshot, GET /admin/snapshots/{id}, GET /admin/snapshots/{id}/content,
+            GET /admin/snapshots/{id}/files/{name}, POST /admin/writes/pause, POST /admin/writes/resume,
+            POST /admin/restore-points, POST /admin/archive/flush, POST /admin/archive/check""",
+        "operate": """POST /admin/verify, POST /admin/archive/stop, POST /admin/reload, POST /admin/members,
+            DELETE /admin/members/{id}, POST /admin/members/{id}/promote, POST /admin/leader/transfer,
+            POST /admin/rejoin""",
+    }
+)
+METHOD_ROLES = by_name(
+    {
+        "anybody": "hello",
+        "metrics": """status, op.status, admin.status, op.members, admin.members, op.cluster_info,
+            op.scrub_status, op.snapshot_list, op.restore_points, op.archive_status""",
+        "read": "get, scan, query, tables, watch, op.stats",
+        "write": "write",
+        "backup": """log.describe, log.read, snapshot, op.snapshot, admin.snapshot, op.snapshot_info,
+            op.snapshot_content, op.snapshot_read, op.pause, admin.pause, op.resume, admin.resume,
+            restore_point, op.restore_point, admin.restore_point, op.archive_flush, admin.archive_flush,
+            op.archive_check, admin.archive_check""",
+        "operate": """op.scrub, op.rejoin, op.archive_stop, admin.archive_stop, op.member_add,
+            admin.member_add, op.member_remove, admin.member_remove, op.member_promote, admin.member_promote,
+            op.leader_transfer, admin.leader_transfer""",
+        "node": """raft, leader.write, who, announce, leave, line.beside, leader.read_index,
+            snapshot.describe, snapshot.read,
+            snapshot.count, table.read, segment.read, segment.find""",
+    }
+)
+
+
 async def test_every_route_as_every_role(closed: Closed) -> None:
     url = f"https://{closed.config.node.admin_listen}"
+    assert {f"{route.method} {route.plain_path}" for route in routes_of(*admin.HANDLERS)} == set(ROUTE_ROLES)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context())) as session:
-        for route in routes_of(*admin.HANDLERS):
-            method, path, role = route.method, route.plain_path, route.role
-            for name, may in {"": frozenset(), **ROLES}.items():
+        for route, role in ROUTE_ROLES.items():
+            method, path = route.split()
+            for name in ("", *ROLES):
                 headers = {"Authorization": f"Bearer {closed.tokens[name]}"} if name else {}
                 # An unknown parameter: who may come in gets 400, and nothing is done.
                 target = url + path.replace("{", "").replace("}", "") + "?no-such=1"
                 async with session.request(method, target, headers=headers) as response:
                     is_in = response.status not in (401, 403)
-                    assert is_in == (role == ANYBODY or role in may), (method, path, name, response.status)
+                    assert is_in == (name in ALLOWED[role]), (method, path, name, response.status)
                     assert is_in or (response.status == 403) == bool(name)
 
 
@@ -167,17 +222,18 @@ class Wire:
 
 
 async def test_every_method_as_every_role(closed: Closed) -> None:
+    assert set(METHODS) == set(METHOD_ROLES)
     callers = {"": (None, "", frozenset()), "n2": (None, "n2", ROLES["operate"] | {"node"})}
     callers |= {role: (closed.tokens[role], "", may) for role, may in ROLES.items()}
     callers["stranger"] = (None, "stranger", frozenset())  # signed, but no node
     for name, (token, certificate, may) in callers.items():
         wire = await hello(closed, closed.context(certificate), token)
-        for method, role in METHODS.items():
+        for method, role in METHOD_ROLES.items():
             if method in ("hello", "raft"):
                 continue  # the greeting above, and a notification
             error = await wire.ask(method, ["n2", ["no such params"]])
             is_in = not isinstance(error, Unauthorized)
-            assert is_in == (role == ANYBODY or role in may), (name, method, error)
+            assert is_in == (name in ALLOWED[role]), (name, method, error)
             assert is_in or isinstance(error, Forbidden) == bool(may)
         wire.writer.close()
 
@@ -422,14 +478,153 @@ async def test_every_administrative_call_is_logged(closed, caplog):
         await wire.ask(method, params)
     await wire.ask("admin.status", [{}])
     wire.writer.close()
+    wire = await hello(closed, closed.context(), closed.tokens["operate"])
+    await wire.ask("op.member_remove", [{"id": "n8\n"}])
+    wire.writer.close()
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context())) as session:
+        member = {"id": "n9", "address": "127.0.0.1:9"}
+        await (await session.post(f"{url}/members", json=member, headers=bearer(closed, "operate"))).read()
     assert [line for line in caplog.messages if line.startswith("a-")] == [
-        "a-backup at 127.0.0.1: POST /admin/snapshot: 200",
+        "a-backup at 127.0.0.1: POST /admin/snapshot wait=True: 200",
         "a-backup at 127.0.0.1: POST /admin/restore-points: 400",
-        "a-read at 127.0.0.1: POST /admin/snapshot: 403",
-        "a-backup at 127.0.0.1: restore_point: done",
+        "a-read at 127.0.0.1: POST /admin/snapshot: denied (forbidden)",
+        "a-backup at 127.0.0.1: restore_point 'x': done",
         "a-backup at 127.0.0.1: snapshot: bad_input",
-        "a-backup at 127.0.0.1: admin.member_remove: forbidden",
+        "a-backup at 127.0.0.1: admin.member_remove: denied (forbidden)",
+        "a-operate at 127.0.0.1: op.member_remove id='n8\\n': not_found",
+        "a-operate at 127.0.0.1: POST /admin/members id='n9' address='127.0.0.1:9' learner=False: 200",
     ]
+
+
+def bearer(closed, role):
+    return {"Authorization": f"Bearer {closed.tokens[role]}"}
+
+
+def https(closed):
+    url = f"https://{closed.config.node.admin_listen}"
+    return aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(ssl=closed.context()))
+
+
+async def test_denials_are_all_counted_and_logged_with_a_limit(closed, caplog):
+    """Bug: a rejected credential left no trace."""
+    async with https(closed) as session:
+        for headers in [
+            {},
+            bearer(closed, "metrics"),
+            *({"Authorization": f"Bearer x{n}"} for n in range(50)),
+        ]:
+            await (await session.get("/kv/t/k", headers=headers)).read()
+    wire = await hello(closed, closed.context(), "guessed")
+    for number in range(50):
+        assert isinstance(await wire.ask(f"admin.x{number}", []), Unauthorized)
+    wire.writer.close()
+    with pytest.raises(ConnectionError):
+        await hello(closed, None, None)
+    counts = closed.reload.access.gauges()["access_denied_total"]
+    assert {key: count for key, count in counts.items() if count} == {
+        ("http", "missing"): 1,
+        ("http", "forbidden"): 1,
+        ("http", "invalid"): 50,
+        ("rpc", "invalid"): 51,
+        ("rpc", "tls"): 1,
+    }
+    assert sum("denied" in line for line in caplog.messages) == 5
+    assert "guessed" not in caplog.text
+
+
+async def test_the_log_of_denials_is_bounded_for_many_hosts(caplog, monkeypatch):
+    monkeypatch.setattr("neumann.server.audit._WINDOW_S", 0.0)
+    denials = Access().denials
+    for number in range(1000):
+        denials.add("http", "missing", "", f"host{number}", "GET /kv")
+    assert len(caplog.messages) == 30
+    await until(lambda: caplog.messages[-1].startswith("970 more"))
+    denials.add("http", "missing", "", "host0", "GET /kv")
+    assert caplog.messages[-1].startswith("host0")
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+async def test_the_scheme_is_case_insensitive(closed):
+    async with https(closed) as session:
+        for scheme, status in (("bearer", 200), ("BEARER ", 200), ("Basic", 401)):
+            headers = {"Authorization": f"{scheme} {closed.tokens['read']}"}
+            assert (await session.get("/kv", headers=headers)).status == status
+
+
+async def watching(closed, token):
+    """A connection with a watch in flight."""
+    wire = await hello(closed, closed.context(), token)
+    since = await closed.node.barrier()
+    wire.writer.write(rpc.pack([rpc.REQUEST, 7, "watch", ["t", "", since, 60, ""]]))
+    assert await wire.ask("tables", [False]) is None
+    return wire
+
+
+async def test_a_revoked_watcher_gets_no_later_row(closed):
+    """Bug: the watch that was in flight during the reload returned the next row."""
+    revoked, kept = [await watching(closed, closed.tokens[role]) for role in ("read", "write")]
+    revoke(closed, "read")
+    await closed.node.write(command.encode_put("t", "secret", b"\x01"))
+    await kept.reader.readuntil(b"secret")
+    with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+        await revoked.reader.readuntil(b"secret")
+    for wire in (revoked, kept):
+        wire.writer.close()
+
+
+async def test_a_slow_request_does_not_outlive_its_token(closed):
+    """Bug: a query whose body was held back until after the reload read what was written meanwhile."""
+    host, _, port = closed.config.node.admin_listen.rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=closed.context())
+    body = b'{"sql": "SELECT key FROM t"}'
+    head = f"POST /query HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {closed.tokens['read']}\r\n"
+    writer.write(f"{head}Expect: 100-continue\r\nContent-Length: {len(body)}\r\n\r\n".encode())
+    await reader.readuntil(b"Continue")
+    revoke(closed, "read")
+    await closed.node.write(command.encode_put("t", "secret", b"\x01"))
+    writer.write(body)
+    with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+        await reader.readuntil(b"secret")
+    writer.close()
+
+
+async def test_an_expired_token_loses_its_connections_and_streams(closed, monkeypatch):
+    access, path = closed.reload.access, str(closed.files / "tokens")
+    token = run("token-create", "temporary", "read", "--expires", "1d", "--tokens-file", path).split()[1]
+    read_again(closed)
+    headers, wire = {"Authorization": f"Bearer {token}"}, await watching(closed, token)
+    async with https(closed) as session, session.get("/kv/t?watch=true", headers=headers) as stream:
+        assert stream.status == 200
+        monkeypatch.setattr(access._clock, "wall_ns", lambda: time.time_ns() + 86_401 * 10**9)
+        with pytest.raises(aiohttp.ClientError):
+            await stream.content.read()
+        with suppress(ConnectionError):
+            assert await wire.reader.read() == b""
+        assert (await session.get("/kv", headers=headers)).status == 401
+        assert (await session.get("/kv", headers=bearer(closed, "read"))).status == 200
+    wire.writer.close()
+    assert access.denials.counts["http", "expired"] == 1
+
+
+@pytest.mark.parametrize("expires", ["2001-01-01", "soon", "0s", "99999999999d", "2040-13-01"])
+def test_a_bad_expiry_creates_no_token(tmp_path, expires):
+    with pytest.raises(BadInput):
+        create_token("app", "read", expires, str(tmp_path / "tokens"))
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_expiry_in_the_file_is_a_date_or_a_time():
+    line = create_token("app", "read").line
+    for text in ("2040-01-31", "2040-01-31T00:00:00Z", "2040-01-31T01:00:00+01:00"):
+        [token] = parse_tokens(f"{line} {text}", "tokens").values()
+        assert token.expires == datetime(2040, 1, 31, tzinfo=UTC)
+    with pytest.raises(ConfigError):
+        parse_tokens(f"{line} 90d", "tokens")
 
 
 def test_certificates_are_renewed_by_the_same_authority(tmp_path: Path, free_ports: Callable) -> None:

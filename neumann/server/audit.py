@@ -1,0 +1,68 @@
+"""The audit log: one line for each admin operation, and rate-limited lines for denied requests."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+from itertools import islice
+
+log = logging.getLogger("neumann.server.access")
+
+PORTS = ("http", "rpc")
+REASONS = ("missing", "invalid", "expired", "forbidden", "tls")
+"""No credential, an unknown one, an expired token, a role that is too low, a failed handshake."""
+
+_WINDOW_S = 60.0
+_LINES_MAX = 30
+_ARGUMENTS_MAX = 8
+
+
+class Denials:
+    """Counts every denied request. Per window, it logs each distinct denial once, up to a limit, and then the
+    number of the others: an unauthenticated client must not be able to fill the disk."""
+
+    def __init__(self) -> None:
+        self.counts = {(port, reason): 0 for port in PORTS for reason in REASONS}
+        self._logged: set[tuple[str, ...]] = set()
+        self._suppressed = 0
+
+    def add(self, port: str, reason: str, name: str, host: str, request: str) -> None:
+        """Record one. `name` is "" for an unknown caller, whose requests all count as the same."""
+        self.counts[port, reason] += 1
+        key = (port, reason, host, name, request if name else "")
+        if key in self._logged or len(self._logged) >= _LINES_MAX:
+            self._suppressed += 1
+            return
+        if not self._logged:
+            asyncio.get_running_loop().call_later(_WINDOW_S, self._end_window)
+        self._logged.add(key)
+        log.warning("%s: %.200s: denied (%s)", _who(name, host), request, reason)
+
+    def _end_window(self) -> None:
+        if self._suppressed:
+            log.warning("%d more requests were denied in the last %g s", self._suppressed, _WINDOW_S)
+        self._logged.clear()
+        self._suppressed = 0
+
+
+def log_call(name: str, host: str, call: str, arguments: Iterable[object], result: object) -> None:
+    """Log who ran an admin operation, with which arguments, and its result."""
+    words = [call]
+    for argument in islice(arguments, _ARGUMENTS_MAX):
+        if isinstance(argument, Mapping):
+            named = islice(argument.items(), _ARGUMENTS_MAX)
+            words += [f"{key!s:.40}={_short(value)}" for key, value in named if key != "timeout_s"]
+        else:
+            words.append(_short(argument))
+    log.info("%s: %s: %s", _who(name, host), " ".join(words), result)
+
+
+def _short(value: object) -> str:
+    if isinstance(value, str):
+        return repr(value[:200])
+    return repr(value) if value is None or isinstance(value, int | float) else f"<{type(value).__name__}>"
+
+
+def _who(name: str, host: str) -> str:
+    return f"{name} at {host}" if name else host

@@ -1,0 +1,190 @@
+"""Certificates as a company's authority issues them: intermediates, restricted usages, short lifetimes."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
+from cryptography.x509.oid import NameOID
+
+import neumann
+from neumann.cli.endpoint import Endpoint
+from neumann.cli.security import check_files
+from neumann.config import SecurityConfig
+from neumann.env.certificates import create_certificates
+from neumann.env.tls import client_context, load_certificates
+from neumann.errors import ConfigError, Unavailable
+from neumann.server.running import running
+
+UNFIT = [{"usages": [Usage.SERVER_AUTH]}, {"address": "127.0.0.9"}]
+
+
+class Authority:
+    """Writes NAME.pem and NAME.key into a directory."""
+
+    def __init__(self, directory):
+        self.directory, self.issued = directory, {}
+
+    def issue(self, name, by=None, days=100, usages=(Usage.SERVER_AUTH, Usage.CLIENT_AUTH), address=None):
+        """An authority, or the certificate of a node if the name starts with n."""
+        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name.rstrip("'"))])
+        issuer, signer = self.issued[by] if by else (subject, key)
+        is_ca = not name.startswith("n")
+        builder = x509.CertificateBuilder(
+            issuer, subject, key.public_key(), x509.random_serial_number()
+        ).not_valid_before(now - timedelta(days=10))
+        builder = builder.not_valid_after(now + timedelta(days=days))
+        usage = x509.KeyUsage(not is_ca, *[False] * 4, is_ca, is_ca, False, False)
+        for extension in (x509.BasicConstraints(is_ca, None), usage):
+            builder = builder.add_extension(extension, critical=True)
+        extensions = [
+            x509.SubjectKeyIdentifier.from_public_key(key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
+        ]
+        if not is_ca:
+            names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address or "127.0.0.1"))])
+            extensions += [names, x509.ExtendedKeyUsage(usages)]
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
+        pem = serialization.Encoding.PEM
+        (self.directory / f"{name}.pem").write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(pem))
+        private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        (self.directory / f"{name}.key").write_bytes(private)
+        self.issued[name] = subject, key
+
+    def join(self, target, *names):
+        text = "".join((self.directory / f"{name}.pem").read_text() for name in names)
+        (self.directory / f"{target}.pem").write_text(text)
+
+    def security(self, name="n1", trusted="root", mode="require"):
+        own = self.directory / name
+        return SecurityConfig(mode, f"{own}.pem", f"{own}.key", f"{self.directory}/{trusted}.pem")
+
+
+@pytest.fixture
+def pki(tmp_path):
+    authority = Authority(tmp_path)
+    authority.issue("root")
+    return authority
+
+
+def with_peer(config, security, address="127.0.0.1:1"):
+    peers = {"n1": config.node.listen, "n2": address}
+    return replace(config, security=security, node=replace(config.node, peers=peers))
+
+
+@pytest.mark.parametrize("unfit", UNFIT)
+def test_config_check_rejects_what_peers_would_reject(pki, node_config, unfit):
+    pki.issue("n1", "root", **unfit)
+    for mode in ("prefer", "require"):
+        with pytest.raises(ConfigError):
+            check_files(with_peer(node_config, pki.security(mode=mode)))
+    check_files(with_peer(node_config, pki.security(mode="accept")))
+    check_files(replace(node_config, security=pki.security()))
+
+
+@pytest.mark.parametrize("unfit", UNFIT)
+async def test_a_reload_rejects_what_peers_would_reject(pki, node_config, unfit):
+    pki.issue("n1", "root")
+    config = with_peer(node_config, pki.security())
+    settings = SimpleNamespace(read=lambda: config, begin_log=lambda config: None)
+    async with running(config, bootstrap=True, settings=settings) as server:
+        await server.reload.run()
+        before = server.reload.access.loaded
+        pki.issue("n1", "root", **unfit)
+        with pytest.raises(ConfigError):
+            await server.reload.run()
+        assert server.reload.access.loaded is before
+
+
+@pytest.mark.parametrize("unfit", UNFIT)
+async def test_a_start_warns_and_health_shows_the_failed_handshake(
+    pki, node_config, unfit, free_ports, caplog
+):
+    pki.issue("n1", "root")
+    pki.issue("n2", "root", **unfit)
+    listen, admin_listen = (f"127.0.0.1:{port}" for port in free_ports(2))
+    first = with_peer(node_config, pki.security(), listen)
+    own = {"id": "n2", "data_dir": f"{pki.directory}/n2", "listen": listen, "advertise": listen}
+    second = replace(
+        first, security=pki.security("n2"), node=replace(first.node, admin_listen=admin_listen, **own)
+    )
+    context = client_context(first.security.tls_ca_file)
+    async with AsyncExitStack() as stack, asyncio.timeout(30):
+        for config in (first, second):
+            await stack.enter_async_context(running(config, bootstrap=True))
+        assert "peers would reject" in caplog.text
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+        health = {}
+        while "tls_errors" not in health:
+            health = await (
+                await session.get(f"https://{first.node.admin_listen}/health", ssl=context)
+            ).json()
+    assert health["tls_errors"][0] in caplog.text
+    assert health["serving"] or health["tls_errors"][0] in health["error"]
+
+
+async def test_an_intermediate_authority_is_enough_to_trust(pki, node_config):
+    pki.issue("mid", "root")
+    pki.issue("n1", "mid")
+    own = pki.security(trusted="mid")
+    files = {"ca_file": own.tls_ca_file, "cert_file": own.tls_cert_file, "key_file": own.tls_key_file}
+    async with (
+        running(replace(node_config, security=own), bootstrap=True),
+        neumann.connect(node_config.node.listen, **files) as db,
+    ):
+        assert await db.put("t", "k", 1)
+
+
+@pytest.mark.parametrize(
+    ("days", "chain", "trusted"),
+    [
+        ((3, 50, 50), ["mid"], ["root"]),
+        ((50, 3, 50), ["mid"], ["root"]),
+        ((50, 50, 3), ["mid"], ["root"]),
+        ((50, 3, 50), [], ["mid"]),
+        ((3, 50, 50), [], ["mid", "root"]),
+        ((3, 50, 50), ["mid"], ["root'", "root"]),  # a successor with the same name does not help this node
+        ((50, 50, 3), ["mid"], ["other", "root"]),  # an unrelated authority does not matter
+    ],
+)
+def test_the_expiry_is_that_of_the_whole_chain(pki, days, chain, trusted):
+    for name, by, left in zip(("root", "mid", "n1"), (None, "root", "mid"), days, strict=True):
+        pki.issue(name, by, left)
+    pki.issue("root'", days=900)
+    pki.issue("other", days=1)
+    pki.join("n1", "n1", *chain)
+    pki.join("trusted", *trusted)
+    expires_s = load_certificates(pki.security(trusted="trusted"), "n1").expires_s
+    assert round((expires_s - datetime.now(UTC).timestamp()) / 86_400) == 3
+
+
+async def test_the_error_for_an_expired_certificate_names_sighup(pki):
+    """neumann-admin reload cannot connect then."""
+    pki.issue("n1", "root", days=-1)
+    own, context = pki.security(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(own.tls_cert_file, own.tls_key_file)
+    async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        node = Endpoint(url, context=client_context(own.tls_ca_file), timeout_s=20)
+        with pytest.raises(Unavailable) as refused:
+            await asyncio.to_thread(node.post, "/admin/reload")
+    assert "SIGHUP" in refused.value.remedy
+
+
+def test_created_certificates_are_valid_for_at_most_825_days(tmp_path):
+    create_certificates(str(tmp_path), ["n1=127.0.0.1"])
+    certificate = x509.load_pem_x509_certificate((tmp_path / "n1.pem").read_bytes())
+    assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days == 824
