@@ -16,6 +16,7 @@ from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
 from neumann.errors import Unavailable
 from neumann.format import command
+from neumann.format.status import Status
 from neumann.machine.outcome import index_of
 from neumann.node.node import Node
 from neumann.query.statement import Params, QueryResult
@@ -87,6 +88,9 @@ class EmbeddedStore(Store):
 
     async def restore_point(self, name: str) -> dict[str, Any]:
         return await self._own_node().restore_point(arguments.text("name", name))
+
+    async def status(self) -> Status:
+        return Status(await self._own_node().status())
 
     async def _commit(self, plain: command.Command) -> int:
         return await self.write(command.encode(plain))

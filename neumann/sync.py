@@ -82,6 +82,7 @@ class Store(LocksAndWatches):
     query = _blocking(neumann.Store.query)
     snapshot = _blocking(neumann.Store.snapshot)
     restore_point = _blocking(neumann.Store.restore_point)
+    status = _blocking(neumann.Store.status)
     index = _blocking(neumann.Store.index)
 
     # The application's generators and callbacks run in the caller's thread. In the store's thread they would

@@ -34,6 +34,7 @@ from neumann.env.tls import Credentials
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
 from neumann.format.command import EXPIRY_LEVEL, Command
+from neumann.format.status import Status
 from neumann.machine.outcome import Outcome, index_of
 from neumann.query.statement import Params, QueryResult
 
@@ -128,9 +129,8 @@ class Client(Store):
     async def tables(self, *, stale: bool = False) -> list[str]:
         return list(await self._call("tables", (bool(stale),)))
 
-    async def status(self) -> dict[str, Any]:
-        """The answer of /admin/status."""
-        return dict(await self._call("status", ()))
+    async def status(self) -> Status:
+        return Status(await self._call("status", ()))
 
     async def snapshot(self) -> dict[str, Any]:
         return dict(await self._call("admin.snapshot", ({"timeout_s": self._timeout_s},)))

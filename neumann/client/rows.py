@@ -15,6 +15,7 @@ from neumann.client.arguments import text
 from neumann.env.clock import RealEntropy
 from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge
 from neumann.format import command
+from neumann.format.status import Status
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 from neumann.query.statement import Params, QueryResult
 
@@ -245,6 +246,10 @@ class Rows(ABC):
     @abstractmethod
     async def restore_point(self, name: str) -> dict[str, Any]:
         """Name this moment, as a target for wal-replay."""
+
+    @abstractmethod
+    async def status(self) -> Status:
+        """The verdict with its cause and remedy, the leader, the members and the state of protection."""
 
     @abstractmethod
     async def close(self) -> None:

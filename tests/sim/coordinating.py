@@ -15,6 +15,7 @@ from typing import Any
 from neumann.client import Extend, Held, Put, Store
 from neumann.errors import Compacted, ConditionFailed, LockLost
 from neumann.format import command
+from neumann.format.status import Status
 from neumann.machine.outcome import index_of
 from neumann.query.statement import QueryResult
 from tests.sim.checkers.committed import Committed
@@ -79,6 +80,9 @@ class SimStore(Store):
         raise NotImplementedError
 
     async def restore_point(self, name: str) -> dict[str, Any]:
+        raise NotImplementedError
+
+    async def status(self) -> Status:
         raise NotImplementedError
 
     async def close(self) -> None:

@@ -1,0 +1,197 @@
+"""The status of a cluster and of its protection, as types and as the JSON of `/admin/status`.
+
+Times are nanoseconds since 1970 here, with 0 for "never", and RFC 3339 text or null in JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import Any, Literal, cast
+
+from neumann.format.times import NS_PER_S, time_text
+
+Verdict = Literal["SAFE", "DEGRADED", "DOWN"]
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One reason why the cluster is not SAFE. `step` is a stable name for programs and metrics."""
+
+    step: str
+    cause: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class RestorableWindow:
+    """From the base backup that a restore of `latest` starts with to the newest uploaded entry. Older
+    backups usually extend it into the past: `backup-list` shows those."""
+
+    timeline: str
+    first_index: int
+    last_index: int
+    first_time_ns: int
+    last_time_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """The result of a backup, a verification or a drill. `error` is "" if it succeeded."""
+
+    backup: str
+    time_ns: int
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ProtectionStatus:
+    """The state of `[backup] protect`, as the leader knows it.
+
+    `lag_s` is the age of the oldest committed entry that the repository lacks. `broken` means that `latest`
+    cannot be restored, or that the repository is not there. `window` is None then, and while it is unknown.
+    """
+
+    repository: str
+    problems: tuple[Problem, ...]
+    window: RestorableWindow | None
+    lag_s: float
+    lag_limit_s: float
+    broken: bool
+    last_upload_ns: int
+    last_probe_ns: int
+    last_backup: StepResult | None
+    last_verification: StepResult | None
+    last_drill: StepResult | None
+
+    @property
+    def ok(self) -> bool:
+        """Whether protection meets every condition for SAFE."""
+        return not self.problems
+
+    def to_json(self) -> dict[str, Any]:
+        """The value of `protection` in /admin/status."""
+        window = self.window and {
+            "timeline": self.window.timeline,
+            "first_index": self.window.first_index,
+            "last_index": self.window.last_index,
+            "first_time": _text(self.window.first_time_ns),
+            "last_time": _text(self.window.last_time_ns),
+        }
+        return {
+            "repository": self.repository,
+            "problems": [asdict(problem) for problem in self.problems],
+            "window": window,
+            "lag_seconds": self.lag_s,
+            "lag_limit_seconds": self.lag_limit_s,
+            "broken": self.broken,
+            "last_upload": _text(self.last_upload_ns),
+            "last_probe": _text(self.last_probe_ns),
+            "last_backup": _result_to_json(self.last_backup),
+            "last_verification": _result_to_json(self.last_verification),
+            "last_drill": _result_to_json(self.last_drill),
+        }
+
+    @classmethod
+    def from_json(cls, body: Mapping[str, Any]) -> ProtectionStatus:
+        """The inverse of `to_json`."""
+        window = body["window"] and RestorableWindow(
+            body["window"]["timeline"],
+            body["window"]["first_index"],
+            body["window"]["last_index"],
+            _ns(body["window"]["first_time"]),
+            _ns(body["window"]["last_time"]),
+        )
+        return cls(
+            body["repository"],
+            tuple(Problem(one["step"], one["cause"], one["remedy"]) for one in body["problems"]),
+            window,
+            body["lag_seconds"],
+            body["lag_limit_seconds"],
+            body["broken"],
+            _ns(body["last_upload"]),
+            _ns(body["last_probe"]),
+            _result_from_json(body["last_backup"]),
+            _result_from_json(body["last_verification"]),
+            _result_from_json(body["last_drill"]),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """One member. `role` is "leader", "voter" or "learner". The numbers are None if they are unknown."""
+
+    node_id: str
+    role: str
+    address: str
+    lag_entries: int | None
+    contact_age_s: float | None
+    free_bytes: int | None
+
+
+class Status(dict[str, Any]):
+    """The status of a cluster. It is also a dictionary with every field of `/admin/status`."""
+
+    @property
+    def verdict(self) -> Verdict:
+        """SAFE, DEGRADED or DOWN."""
+        return cast("Verdict", self["verdict"])
+
+    @property
+    def reason(self) -> str:
+        """The causes of the verdict, in one line."""
+        return str(self["reason"])
+
+    @property
+    def remedy(self) -> str:
+        """What an operator should do; "" if the cluster is SAFE."""
+        return str(self.get("remedy", ""))
+
+    @property
+    def leader(self) -> str:
+        """The node id of the leader; "" if there is none."""
+        return str(self.get("leader", ""))
+
+    @property
+    def members(self) -> tuple[MemberStatus, ...]:
+        """All members."""
+        return tuple(
+            MemberStatus(
+                one["node_id"],
+                one["role"],
+                one["address"],
+                one["lag_entries"],
+                one["contact_age_s"],
+                one["free_bytes"],
+            )
+            for one in self.get("members", ())
+        )
+
+    @property
+    def protection(self) -> ProtectionStatus | None:
+        """None without `protect`, and while there is no leader."""
+        body = self.get("protection")
+        return ProtectionStatus.from_json(body) if body else None
+
+
+def _result_to_json(result: StepResult | None) -> dict[str, Any] | None:
+    if result is None:
+        return None
+    return {"backup": result.backup, "time": _text(result.time_ns), "error": result.error}
+
+
+def _result_from_json(body: Mapping[str, Any] | None) -> StepResult | None:
+    return StepResult(body["backup"], _ns(body["time"]), body["error"]) if body else None
+
+
+def _text(time_ns: int) -> str | None:
+    return time_text(time_ns) if time_ns else None
+
+
+def _ns(text: str | None) -> int:
+    """The inverse of `_text`. A datetime holds only microseconds."""
+    if text is None:
+        return 0
+    seconds, _, fraction = text.removesuffix("Z").partition(".")
+    return int(datetime.fromisoformat(f"{seconds}Z").timestamp()) * NS_PER_S + int(fraction)
