@@ -9,7 +9,9 @@ Many commands refuse a file that is there already, such as the one that PostgreS
 long as the log may not say so yet, and does not run it again for them. Another node may have archived a file,
 or a crash came before the note. Then a file in DIR with the same bytes counts as archived.
 
-A failure is logged at once, and then at doubling intervals. The next success is logged too.
+A failed attempt is retried after a second. It is logged the first time and then at doubling intervals.
+
+With `[backup] protect` the files go to `ArchivedLog.upload` instead of a command.
 
 A timeline's history file goes to the archive before its first segment. Until the log says that entries after
 the timeline's base are archived, each new leader sends the file again. After that, none does: the file marks
@@ -57,18 +59,24 @@ _GUARDED_COPY = re.compile(
 _PLACEHOLDER = re.compile("%([pf%])")
 _SEE_LOG = "; see the leader's log"
 _DIGEST = "sha256:"
-_QUICK_TRIES = 3
-_QUICK_RETRY_S = 1.0
-_RETRY_S_MAX = 60.0
+_RETRY_S = 1.0
+"""No backoff: every second of it would add to the data loss after an outage."""
 _PROPOSE_RETRY_S = 1.0
 _REASON_CHARS_MAX = 128
 
 
 class Settings(NamedTuple):
-    """The keys of [wal] that matter here. Each attempt reads them again, so a reload takes effect."""
+    """Where files go: to a command, or to the repository of `protect`. Each attempt reads the settings again,
+    so a reload takes effect."""
 
     command: str
     timeout_s: float
+    repository: str = ""
+
+    @property
+    def destination(self) -> str:
+        """The command or the repository; "" if archiving is not configured."""
+        return self.command or self.repository
 
 
 class PeerSearch(NamedTuple):
@@ -111,6 +119,10 @@ class ArchivedLog(Protocol):
         if no copy can replace it now."""
         ...
 
+    async def upload(self, path: str, name: str) -> None:
+        """Copy a file to the repository of `protect`, verifying every byte; else NeumannError or OSError."""
+        ...
+
     def client_age_ns(self, after_index: int) -> int:
         """The age of the oldest client entry after after_index, committed or not; 0 if there is none."""
         ...
@@ -144,6 +156,14 @@ class ArchiveStatus:
     last_failure_ns: int = 0
     last_file: str = ""
     last_error: str = ""
+
+
+class _Failure(NamedTuple):
+    """A failed attempt. `reason` labels the metric. `private` may quote the command: it is only logged."""
+
+    reason: str
+    message: str
+    private: str = ""
 
 
 class Lag(NamedTuple):
@@ -239,7 +259,7 @@ class Archiver:
         while True:
             self.has_history = not is_history_due
             self._wakened.clear()
-            if not self._log.settings().command or self.is_held:
+            if not self._log.settings().destination or self.is_held:
                 await self._wakened.wait()
                 continue
             if not self._log.archiving().on:
@@ -251,6 +271,24 @@ class Archiver:
                 await self._propose(dropped)
             elif not await self._push_oldest():
                 await self._wakened.wait()
+
+    @property
+    def pushed_through(self) -> int:
+        """The last archived index. It can be ahead of what the log records."""
+        return max(self._pushed_through, self._log.archiving().through)
+
+    async def push_history_at_shutdown(self) -> bool:
+        """Archive the history file if it is still due, in one attempt."""
+        if not self._is_history_due():
+            return True
+        return await self.push_at_shutdown(self._write_history())
+
+    async def push_at_shutdown(self, path: str) -> bool:
+        """Archive one file after `run` has ended, in one attempt."""
+        name = path.rpartition("/")[2]
+        if (failure := await self._attempt(path, name)) is not None:
+            self._count_failure(name, failure)
+        return failure is None
 
     async def _begin(self, dropped: int) -> None:
         """Switch archiving on. If entries were dropped while it was off, declare them first, so that they
@@ -314,7 +352,8 @@ class Archiver:
             is_done = await self._push(oldest.path, oldest.name)
             # If the segment is whole now, it was whole while the command read it. If not, the command must
             # read it again.
-            is_done = is_done and await self._log.make_whole(oldest.path)
+            if is_done and self._log.settings().command:
+                is_done = await self._log.make_whole(oldest.path)
         except (NeumannError, OSError) as error:
             await self._failed("damaged", oldest.name, str(error))
             return True
@@ -354,24 +393,23 @@ class Archiver:
             self.given_up_through = before
 
     async def _push(self, path: str, name: str) -> bool:
-        """Run the command for one file; True if it exits with 0. After a failure, this has also waited."""
+        """Archive one file. After a failure, wait for the next attempt and return False."""
+        if (failure := await self._attempt(path, name)) is not None:
+            await self._failed(failure.reason, name, failure.message, failure.private)
+        return failure is None
+
+    async def _attempt(self, path: str, name: str) -> _Failure | None:
+        """Try once."""
         settings = self._log.settings()
-        if name in self._read_note(settings.command):
-            return True
-        path = self._one_word(path)
-        command = substitute(settings.command, path, name)
-        end: CommandEnd = await self._env.run_command(command, self._paths.root, settings.timeout_s)
-        other = await self._find_other(settings, path, name) if end.reason != "ok" else ""
-        if other != "":
-            # The command is a secret, and its output may quote it: both go to the log only.
-            problem = end.stderr_tail if end.reason == "timeout" else f"exit status {end.status}"
-            private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
-            if other:
-                problem, private = "the archive has a different file with this name: move it away", other
-            elif private == problem:
-                private = ""
-            await self._failed(end.reason, name, problem + (_SEE_LOG if private else ""), private)
-            return False
+        if not settings.command:
+            try:
+                await self._log.upload(path, name)
+            except (NeumannError, OSError) as error:
+                return _Failure("exit", str(error))  # the label that a failed wal-push has
+        elif name in self._read_note(settings.command):
+            return None
+        elif (failure := await self._run_command(settings, self._one_word(path), name)) is not None:
+            return failure
         status = self.status
         if status.failures_in_a_row:
             _log.warning("archiving works again: %s, after %d failures", name, status.failures_in_a_row)
@@ -380,7 +418,22 @@ class Archiver:
         status.last_success_ns = self._env.clock.wall_ns()
         status.last_file = name
         status.last_error = ""
-        return True
+        return None
+
+    async def _run_command(self, settings: Settings, path: str, name: str) -> _Failure | None:
+        command = substitute(settings.command, path, name)
+        end: CommandEnd = await self._env.run_command(command, self._paths.root, settings.timeout_s)
+        if end.reason == "ok":
+            return None
+        other = await self._find_other(settings, path, name)
+        if other is not None:
+            problem = "the archive has a different file with this name: move it away"
+            return _Failure(end.reason, problem + _SEE_LOG, other) if other else None
+        problem = end.stderr_tail if end.reason == "timeout" else f"exit status {end.status}"
+        private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
+        if private in ("", problem):
+            return _Failure(end.reason, problem)
+        return _Failure(end.reason, problem + _SEE_LOG, private)
 
     def _one_word(self, path: str) -> str:
         """The path for %p. A shell would split a path with a space, or see code in it. Then %p is the path
@@ -426,26 +479,32 @@ class Archiver:
     def _note(self, name: str) -> None:
         """Note that a file is archived."""
         command = self._log.settings().command
+        if not command:
+            return  # an upload is idempotent
         noted, history = self._read_note(command), names.history_name(self._log.history().timeline)
         if name not in noted:
             self._write_note([_digest(command), *(one for one in noted if one == history), name])
 
-    async def _failed(self, reason: str, name: str, said: str, private: str = "") -> None:
-        """Count a failure, then wait: a second at first, then longer and longer, up to a minute. An
-        operator's request or a change of the settings ends the wait. `private` is for the log only."""
+    def _count_failure(self, name: str, failure: _Failure) -> None:
         self.status.failures_in_a_row += 1
-        self.status.failures[reason] += 1
+        self.status.failures[failure.reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
-        before, self.status.last_error = self.status.last_error, f"{name}: {reason}: {said}"
+        before, self.status.last_error = (
+            self.status.last_error,
+            f"{name}: {failure.reason}: {failure.message}",
+        )
         count = self.status.failures_in_a_row
         if count & (count - 1) == 0 or before != self.status.last_error:
-            told = self.status.last_error.removesuffix(_SEE_LOG) + (f": {private}" if private else "")
-            _log.warning("archiving fails, and is tried again (failure %d): %s", count, told)
-        over = self.status.failures_in_a_row - _QUICK_TRIES
-        pause_s = _QUICK_RETRY_S if over < 0 else min(_RETRY_S_MAX, 2.0 ** (over + 1))
+            text = self.status.last_error.removesuffix(_SEE_LOG)
+            text += f": {failure.private}" if failure.private else ""
+            _log.warning("archiving fails, and is tried again (failure %d): %s", count, text)
+
+    async def _failed(self, reason: str, name: str, message: str, private: str = "") -> None:
+        """Count a failure and wait. An operator's request or a change of the settings ends the wait."""
+        self._count_failure(name, _Failure(reason, message, private))
         settings = self._log.settings()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
+            async with asyncio.timeout(_RETRY_S):
                 while not self._is_retry_due and self._log.settings() == settings:
                     self._wakened.clear()
                     await self._wakened.wait()

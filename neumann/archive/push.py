@@ -42,7 +42,7 @@ from neumann.format import segment as segment_format
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.snapshot.segment_file import End, scan_segment
+from neumann.snapshot.segment_file import End, scan_segment, whole_frames
 
 
 class PushResult(NamedTuple):
@@ -104,7 +104,7 @@ def _archive(file: _File, target: Destination, create: bool) -> PushResult:
 
 def _read(disk: Files, path: str) -> _File:
     name = posixpath.basename(path)
-    if names.parse_segment(name) is None and names.parse_history(name) is None:
+    if not (names.parse_segment(name) or names.parse_history(name) or names.is_tail_name(name)):
         raise BadInput(f"{path}: {name!r} is no name of a segment or a history")
     try:
         data = read_file(disk, path)
@@ -133,6 +133,14 @@ def _examine(name: str, data: bytes, path: str) -> _File:
         if history.timeline != timeline or history_format.encode(history) != data:
             raise Corrupt(f"{path}: is the history of {history.timeline}, or longer than that")
         return _File(path, name, data, history.cluster_id, timeline, history)
+    if names.is_tail_name(name):
+        found = whole_frames(data, path)
+        header = found.header
+        if found.bytes != len(data) or name != names.tail_name(
+            header.timeline, header.first_index, found.last.index
+        ):
+            raise Corrupt(f"{path}: does not hold exactly the entries that its name says")
+        return _File(path, name, data, header.cluster_id, header.timeline, None)
     read = scan_segment(data, path, bodies=True)
     if read.end is End.OPEN:
         raise RefusedByState(f"{read.damage}; what it holds may not be committed", remedy="push sealed ones")

@@ -162,6 +162,8 @@ class Parts:
         for name in self._target.list():
             if (found := names.parse_segment(name)) is not None and found[0] == self._timeline:
                 segments.append((found[1], name))
+            if names.is_tail_name(name):
+                continue  # a stopping node gave it to archive_command, and it never changes
             if (found := names.parse_part(name)) is not None and found[0] == self._timeline:
                 parts.append((found[1], name))
         if segments:

@@ -50,6 +50,7 @@ OF_FILE_SYSTEM = frozenset({"lost+found", "aquota.user", "aquota.group", "System
 """What a file system keeps in its own root. It is there if the data directory is a mount point."""
 
 _SEGMENT = re.compile(r"([0-9]{8})-([0-9a-f]{16})-([0-9]{20})\.wal")
+_PART = re.compile(r"([0-9]{8})-([0-9a-f]{16})-([0-9]{20})(?:\.[0-9]{20})?\.wal\.part")
 _HISTORY = re.compile(r"([0-9]{8})-([0-9a-f]{16})\.history")
 _MANIFEST = re.compile(r"([0-9]+)-([0-9]+)\.manifest")
 _SNAPSHOT = re.compile(r"([0-9]+)-([0-9]+)")
@@ -79,7 +80,19 @@ def parse_segment(name: str) -> tuple[Timeline, int] | None:
 
 def parse_part(name: str) -> tuple[Timeline, int] | None:
     """(timeline, first index) of a partly received segment in an archive, or None for another name."""
-    return parse_segment(name.removesuffix(PART)) if name.endswith(PART) else None
+    match = _PART.fullmatch(name)
+    return (Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
+
+
+def tail_name(timeline: Timeline, first_index: int, last_index: int) -> str:
+    """The name of the part that a stopping node gives to archive_command. It includes the last index, so it
+    always denotes the same bytes."""
+    return f"{_timeline(timeline)}-{first_index:020d}.{last_index:020d}{SEGMENT}{PART}"
+
+
+def is_tail_name(name: str) -> bool:
+    """Whether `tail_name` made this name."""
+    return parse_part(name) is not None and parse_segment(name.removesuffix(PART)) is None
 
 
 def history_name(timeline: Timeline) -> str:

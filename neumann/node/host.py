@@ -56,6 +56,7 @@ from neumann.recovery.catalog import log_end
 from neumann.recovery.init_cluster import CHECK
 from neumann.replica import opening
 from neumann.replica.answers import End, end_all
+from neumann.replica.archiving import Protector
 from neumann.replica.replica import Replica
 from neumann.snapshot import install
 from neumann.upkeep import repair
@@ -84,6 +85,7 @@ class Host:
         self.paths = Paths(config.node.data_dir)
         self.metrics = Metrics()
         self.replica: Replica | None = None
+        self.protector: Protector | None = None
         self.decision = Decision(Action.WAIT, "starting")
         self.on_disk = DiskState()
         self.formation = Formation(env, config, self.paths, env.entropy.randrange(1 << 32))
@@ -389,7 +391,7 @@ class Host:
 
         first: tuple[End, ...] = (replica.archiving.close,)
         if hand_over:
-            first += (replica.hand_over,)
+            first = (replica.archiving.flush, *first, replica.hand_over)
         await end_all(*first, forget, replica.stop)
 
     def fail(self, error: BaseException) -> None:

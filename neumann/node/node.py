@@ -63,9 +63,11 @@ class Node:
         return cls(host)
 
     async def hand_over(self) -> None:
-        """Let another voter lead. Call it before `stop`, while this node still answers clients."""
-        if self.replica is not None:
-            await self.replica.hand_over()
+        """Archive the tail of the log and let another voter lead. Call it before `stop`, while this node
+        still answers clients."""
+        if (replica := self.replica) is not None:
+            await replica.archiving.flush()
+            await replica.hand_over()
 
     def fail(self, error: Exception) -> None:
         """Stop running after an unexpected error; `failed` gets it."""

@@ -256,7 +256,12 @@ class Catalog:
 
     def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
         paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
-        return dict(zip(paths, self._prefetcher.each(_read_part, paths), strict=True))
+        read = sorted(
+            zip(paths, self._prefetcher.each(_read_part, paths), strict=True), key=lambda p: len(p[1])
+        )
+        # Several shutdowns may have archived the same open segment. The longest part includes the others.
+        longest = {names.parse_part(path.rpartition("/")[2]): (path, data) for path, data in read}
+        return dict(sorted(longest.values()))
 
     def _is_in_segment(self, timeline: Timeline, index: int) -> bool:
         """Whether a whole segment has this entry. Then a part that begins there was left by wal-receive."""
@@ -411,7 +416,11 @@ def check_log(catalog: Catalog, *, bodies: bool, since_ns: int = 0) -> LogCheck:
             segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
         )
         before = ranges[-1] if ranges and ranges[-1].timeline == segment.timeline else None
-        if before is not None and last == segment.previous:
+        # During a change of leader, the old one may write a few frames that the new one's part repeats.
+        overlaps = (
+            last is not None and segment.path.endswith(names.PART) and segment.first_index <= last.index
+        )
+        if before is not None and (last == segment.previous or overlaps):
             ranges[-1] = _join(before, run)
         else:
             if before is not None:

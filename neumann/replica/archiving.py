@@ -1,23 +1,32 @@
 """The leader's side of the archive: it runs the archiver, and refuses writes if that is too far behind.
 
+A clean shutdown archives the committed tail in two steps, within `SHUTDOWN_S` in all. `flush` runs while the
+node still leads, and seals the open segment. `finish` runs when the node acknowledges nothing more. It covers
+writes that arrived in between, and nodes that stop together, where no quorum is left to commit a seal.
+
 The other functions here let a leader fetch segments that its own log lacks from other members.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 from neumann.archive.archiver import Archiver, PeerSearch, Settings
-from neumann.env.files import read_file
+from neumann.env.files import read_file, write_durable
 from neumann.errors import BackPressure, Corrupt, NeumannError, OutcomeUnknown, Unavailable, WrongHistory
 from neumann.format import names
 from neumann.format.history import History
-from neumann.format.ids import VOTER, Member
+from neumann.format.ids import VOTER, LogPoint, Member
 from neumann.format.manifest import Archiving
+from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break
+from neumann.format.status import ProtectionStatus
 from neumann.replica.applier import Applier
 from neumann.replica.leader import Duties
 from neumann.replica.proposer import Proposer
@@ -29,6 +38,37 @@ from neumann.wal import SegmentInfo
 
 _GATE_INTERVAL_NS = 100_000_000
 _FIND_TIMEOUT_S = 5.0
+SHUTDOWN_S = 8.0
+"""Container runtimes kill a process 10 s after SIGTERM."""
+_FINISH_S = 2.0
+"""The part of SHUTDOWN_S that `flush` leaves to `finish`."""
+_SETTLE_S = 2.0
+_POLL_S = 0.01
+_log = logging.getLogger(__name__)
+
+
+class Protector(Protocol):
+    """`[backup] protect` as a replica sees it. The package `protection` implements it."""
+
+    async def upload(self, path: str, name: str) -> None:
+        """See ArchivedLog."""
+        ...
+
+    def status(self) -> ProtectionStatus | None:
+        """The current status, on a leader with `protect`."""
+        ...
+
+    async def refresh(self) -> None:
+        """Bring the status up to date, if that takes no more than a short time."""
+        ...
+
+    async def flush(self) -> None:
+        """Wait until the repository can restore all that is committed, or until an attempt fails."""
+        ...
+
+    async def finish(self, through: int) -> None:
+        """Upload the log through this index from the halted replica; else NeumannError or OSError."""
+        ...
 
 
 class LeaderArchiving:
@@ -45,9 +85,15 @@ class LeaderArchiving:
         self._is_closed = False
         self._refusal: NeumannError | None = None
         self._judged_ns = -_GATE_INTERVAL_NS
+        self._deadline_s: float | None = None
+        self._has_seen_leader = False
+        self._led_while_stopping = False
 
     def update(self) -> None:
         """Start, wake or stop the archiver, after a change of the role or a new sealed segment."""
+        raft = self._context.raft
+        self._has_seen_leader |= bool(raft.leader)
+        self._led_while_stopping |= self._deadline_s is not None and raft.role == "leader"
         if self._is_closed:
             return
         if self._context.leads and not self._is_left_out():
@@ -96,6 +142,99 @@ class LeaderArchiving:
         if self._context.leads and (self._breaking is None or self._breaking.done()):
             self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
 
+    @property
+    def _is_active(self) -> bool:
+        is_configured = bool(self._log.settings().destination)
+        return is_configured and not self.archiver.is_held and not self._is_left_out()
+
+    async def flush(self) -> None:
+        """The first step of a clean shutdown; see the module. Later calls do nothing."""
+        if self._deadline_s is not None:
+            return
+        context = self._context
+        self._deadline_s = asyncio.get_running_loop().time() + SHUTDOWN_S
+        self.update()
+        if context.has_ended or self._is_closed or not self._is_active:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._deadline_s - _FINISH_S):
+                async with asyncio.timeout(_SETTLE_S):  # a node that has just started is about to lead
+                    while not context.leads and context.raft.voters == (context.identity.node_id,):
+                        await asyncio.sleep(_POLL_S)
+                self.archiver.retry()
+                if not await self._wait(lambda: self.archiver.has_history):
+                    return
+                if self._log.settings().command:
+                    await self._seal_and_wait()
+                elif (protector := self._log.protector()) is not None:
+                    await protector.flush()
+
+    async def _seal_and_wait(self) -> None:
+        if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:
+            index = self._log.seal()
+            await self._wait(lambda: self._log.archiving().through >= index)
+
+    async def _wait(self, holds: Callable[[], bool]) -> bool:
+        """Wait for the archiver. False if it fails, or if this node does not lead."""
+        failures = self.archiver.status.failures
+        before = failures.total()
+        while self._context.leads and failures.total() == before:
+            if holds():
+                return True
+            await asyncio.sleep(_POLL_S)
+        return False
+
+    def is_last_resort(self) -> bool:
+        """Whether this stopping node may have committed entries that no other node will archive."""
+        context, leader = self._context, self._context.raft.leader
+        if self._deadline_s is None or not self._has_seen_leader or not self._is_active:
+            return False
+        if self._led_while_stopping or leader in ("", context.identity.node_id):
+            return True
+        return context.silent_ns(leader) > context.config.raft.election_timeout_ms * 1_000_000 // 2
+
+    async def finish(self) -> None:
+        """The second step of a clean shutdown; see the module. A failure is only a warning, because the
+        entries are still in this node's log."""
+        assert self._deadline_s is not None
+        context, archiver = self._context, self.archiver
+        through = min(context.raft.commit_index, context.wal.synced.point.index)  # R6, R16
+        if not self._log.archiving().on or not self._log.client_entries(archiver.pushed_through):
+            return
+        try:
+            async with asyncio.timeout_at(self._deadline_s):
+                if not await archiver.push_history_at_shutdown():
+                    raise Unavailable(archiver.status.last_error)
+                if self._log.settings().command:
+                    await self._push_tail(through)
+                elif (protector := self._log.protector()) is not None:
+                    await protector.finish(through)
+        except (NeumannError, OSError) as error:
+            _log.warning(
+                "the log through index %d could not be archived before the shutdown: %s. Keep %s until the "
+                "cluster has run again, or restore with --include-tail",
+                through,
+                str(error) or f"timed out after {SHUTDOWN_S:g} s",
+                context.paths.wal,
+            )
+
+    async def _push_tail(self, through: int) -> None:
+        context, after = self._context, self.archiver.pushed_through
+        if after < context.wal.base.index:
+            raise Unavailable(f"this node's log begins after index {after + 1}")
+        for segment in context.wal.segments():
+            if segment.last_index <= after or segment.first_index > through:
+                continue
+            is_part = not segment.sealed or segment.last_index > through
+            write = partial(_write_tail, context, segment.first_index, through)
+            path = await context.lanes.io.run(write) if is_part else segment.path
+            try:
+                if not await self.archiver.push_at_shutdown(path):
+                    raise Unavailable(self.archiver.status.last_error)
+            finally:
+                if is_part:
+                    context.env.disk.unlink(path)
+
     async def close(self) -> None:
         """Stop the archiver. This kills a running archive_command."""
         self._is_closed = True
@@ -111,8 +250,15 @@ class ReplicaLog:
     """The replica's log as the archiver sees it (archive.archiver.ArchivedLog)."""
 
     def __init__(
-        self, context: Context, repair: ReplicaRepair, proposer: Proposer, applier: Applier, duties: Duties
+        self,
+        context: Context,
+        repair: ReplicaRepair,
+        proposer: Proposer,
+        applier: Applier,
+        duties: Duties,
+        protector: Callable[[], Protector | None],
     ) -> None:
+        self.protector = protector
         self._context = context
         self._repair = repair
         self._proposer = proposer
@@ -121,8 +267,21 @@ class ReplicaLog:
         self._lane = context.env.lane("archive")
 
     def settings(self) -> Settings:
-        own = self._context.config.wal
-        return Settings(own.archive_command, own.archive_command_timeout_s)
+        config = self._context.config
+        return Settings(
+            config.wal.archive_command, config.wal.archive_command_timeout_s, config.backup.protect
+        )
+
+    async def upload(self, path: str, name: str) -> None:
+        if (protector := self.protector()) is None:
+            raise Unavailable("protection has not started yet")
+        await protector.upload(path, name)
+
+    def seal(self) -> int:
+        """Propose a marker that seals the open segment, and return its index."""
+        index = self._duties.propose_marker(seal=True)
+        self._context.pump()
+        return index
 
     def archiving(self) -> Archiving:
         return self._context.state.archiving
@@ -190,6 +349,23 @@ class ReplicaLog:
     def close(self) -> None:
         """Close the lane."""
         self._lane.close()
+
+
+def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, bytes]:
+    """(segment header, frames) of a part with these entries. Verifies every byte; run it in a lane."""
+    own = context.identity
+    header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
+    frames = context.wal.read_frames(after.index, last_index)
+    return encode_header(header), b"".join(frame.data for frame in frames)
+
+
+def _write_tail(context: Context, first_index: int, last_index: int) -> str:
+    """Write the committed frames of the open segment to a scratch file, and return its path."""
+    path = f"{context.paths.scratch}/{names.tail_name(context.identity.timeline, first_index, last_index)}"
+    data = b"".join(read_part(context, context.wal.point_before(first_index), last_index))
+    context.env.disk.make_dirs(context.paths.scratch)
+    write_durable(context.env.disk, path, data)
+    return path
 
 
 def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int) -> list[object]:

@@ -40,7 +40,7 @@ from neumann.raft import Raft, RaftConfig, Ready
 from neumann.raft.progress import successor
 from neumann.replica.answers import end_all
 from neumann.replica.applier import Applier
-from neumann.replica.archiving import LeaderArchiving, ReplicaLog
+from neumann.replica.archiving import LeaderArchiving, Protector, ReplicaLog
 from neumann.replica.durability import Durability, SyncMarkWriter
 from neumann.replica.expiry import Expiry
 from neumann.replica.leader import Duties, Membership
@@ -138,7 +138,9 @@ class Replica(Context):
         self.expiry = Expiry(
             self, opened.manifest.history, self.repair, self.applier, self.proposer, self.log_time
         )
-        archived_log = ReplicaLog(self, self.repair, self.proposer, self.applier, self.duties)
+        archived_log = ReplicaLog(
+            self, self.repair, self.proposer, self.applier, self.duties, lambda: self.protector
+        )
         self.archiving = LeaderArchiving(self, archived_log)
         self._stalls = Stalls(self, self.durability, self.space, self.peers)
 
@@ -240,10 +242,12 @@ class Replica(Context):
 
         Raises StorageFailed if the mark can't be written. Everything is closed in any case.
         """
+        archives_tail = not self.has_ended and self.archiving.is_last_resort()
         if not self.has_ended:
             self._halt(Unavailable("this node is stopping", remedy="try another node"))
         await end_all(
             *(part.stop for part in (self.durability, self.sync_mark, self.scrub, self.repair)),
+            lambda: self.archiving.finish() if archives_tail else None,
             self.snapshots.checkpointer.close,
             *(lane.close for lane in self.lanes if lane is not self.lanes.wal),
             self._write_last_mark,
@@ -412,6 +416,11 @@ class Replica(Context):
         return self.snapshots.finished_manifest
 
     @property
+    def protector(self) -> Protector | None:
+        """What carries out `[backup] protect`, once it has started."""
+        return self._owner.protector
+
+    @property
     def serves(self) -> bool:
         """See Context."""
         return self._owner.guard.serves
@@ -547,6 +556,8 @@ class Guard(Protocol):
 
 class ReplicaOwner(Protocol):
     """What runs a replica: the host of the data directory (node/host.py)."""
+
+    protector: Protector | None
 
     @property
     def guard(self) -> Guard:

@@ -16,8 +16,7 @@ from tests.archive.archiving import Log, RealLog, World
 @pytest.fixture
 async def env(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Env]:
     """Real doors, with short pauses between attempts."""
-    monkeypatch.setattr(archiver, "_QUICK_RETRY_S", 0.01)
-    monkeypatch.setattr(archiver, "_RETRY_S_MAX", 0.05)
+    monkeypatch.setattr(archiver, "_RETRY_S", 0.01)
     monkeypatch.setattr(archiver, "_PROPOSE_RETRY_S", 0.01)
     doors = real_env()
     yield doors

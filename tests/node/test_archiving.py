@@ -93,7 +93,7 @@ async def test_a_check_tries_a_repaired_archive_at_once(
 ) -> None:
     """Bug: archive-check and archive-flush waited for the pause after a failure, which grows to a minute.
     When their time was over, they reported that old failure."""
-    monkeypatch.setattr(archiver, "_QUICK_RETRY_S", 60.0)
+    monkeypatch.setattr(archiver, "_RETRY_S", 60.0)
     vault = tmp_path / "vault"
     async with one_node(config_of(tmp_path, **settings(tmp_path, f"cp %p {vault}/%f"))) as node:
         assert node.replica is not None
