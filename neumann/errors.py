@@ -106,6 +106,10 @@ class DiskFull(Unavailable):
     code = "disk_full"
 
 
+class AccessDenied(Unavailable):
+    """The storage of a repository refused an operation. `detail` has the missing `permission`."""
+
+
 class OutcomeUnknown(NeumannError):
     """The operation started, but its end was not seen: it may or may not take effect."""
 
@@ -129,6 +133,12 @@ class RefusedByState(NeumannError):
     """The request does not fit the current state; the message names both."""
 
     code, exit_code, http_status = "refused", 9, 409
+
+
+class ColdObject(RefusedByState):
+    """Needed objects are in an archive storage class. `detail` has their `paths`; the remedy thaws them."""
+
+    code = "cold_object"
 
 
 class InUse(NeumannError):

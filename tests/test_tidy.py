@@ -60,6 +60,7 @@ OS_CALLS = re.compile(
     r"open|(datetime\.)?(datetime|date)\.(now|utcnow|today)"
     r"|asyncio\.(open_(unix_)?connection|start_(unix_)?server|create_subprocess_\w+|to_thread)"
 )
+BACKEND_KINDS = re.compile(r"neumann\.backends\.(directory|ssh|sftp|s3|encrypted)(\..+)?|botocore.*")
 
 FILE_LINES_MAX = 900  # a file is split by meaning, never to please this number
 FUNCTION_LINES_MAX, FUNCTION_LINES_AIM = 80, 70
@@ -211,6 +212,21 @@ def only_doors_touch_the_os(modules: list[Module]) -> list[str]:
     return wrong
 
 
+def only_backends_know_their_kinds(modules: list[Module]) -> list[str]:
+    """Other code asks for capabilities. It imports no implementation, and does not inspect a location."""
+    wrong = []
+    for module in modules:
+        if module.part == "backends":
+            continue
+        for found in module.imports:
+            if BACKEND_KINDS.fullmatch(found.path):
+                wrong.append(f"{module.name}:{found.line}: imports {found.path}")
+        for node in module.nodes:
+            if isinstance(node, ast.Constant) and node.value in ("s3://", "s3:"):
+                wrong.append(f"{module.name}:{node.lineno}: looks for the scheme of a location")
+    return wrong
+
+
 def no_swallowed_errors(modules: list[Module]) -> list[str]:
     wrong = []
     for module in modules:
@@ -296,6 +312,7 @@ ON_THE_PRODUCT: tuple[Rule, ...] = (
     no_cycles,
     pure_packages_do_no_io,
     only_doors_touch_the_os,
+    only_backends_know_their_kinds,
 )
 ON_EVERYTHING: tuple[Rule, ...] = (
     no_swallowed_errors,
@@ -350,6 +367,8 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (only_doors_touch_the_os, "neumann.config", "open('/etc/neumann/config.toml')"),
         (only_doors_touch_the_os, "neumann.archive.x", "datetime.datetime.now(UTC)"),
         (only_doors_touch_the_os, "neumann.server.rpc", "asyncio.start_server(serve)"),
+        (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
+        (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
         (no_swallowed_errors, "m", "try:\n    f()\nexcept:\n    raise"),
         (no_swallowed_errors, "m", "try:\n    f()\nexcept Exception:\n    pass"),
         (sizes_are_bounded, "m", "x = 1\n" * (FILE_LINES_MAX + 1)),

@@ -1,7 +1,7 @@
 """`wal-push`: copies one segment or history file into an archive, safely.
 
 The rules. Every byte of a file is checked before it leaves. In the archive the file gets its name only when
-it is whole, read back and durable, and it never replaces another file (archive/destinations.py). If the
+it is whole, read back and durable, and it never replaces another file (backends/base.py). If the
 archive already has the same bytes, that is a success, and they are made durable once more. If it has only the
 beginning of them, as a killed `cp` leaves it, they are replaced. Other bytes are refused, and stay as they
 are. So a push that was killed at any moment can simply be repeated, and two at once do no harm.
@@ -22,7 +22,7 @@ import posixpath
 from shlex import quote
 from typing import NamedTuple
 
-from neumann.archive.destinations import Destination
+from neumann.backends.base import Backend
 from neumann.env.doors import Files
 from neumann.env.files import FULL, read_file
 from neumann.errors import (
@@ -66,7 +66,7 @@ class _File(NamedTuple):
     stamp: str = ""
 
 
-def push(source: Files, path: str, target: Destination, *, create: bool = False) -> PushResult:
+def push(source: Files, path: str, target: Backend, *, create: bool = False) -> PushResult:
     """Archive the file at `path`, which is absolute. When this returns, `target` has the file, durably.
 
     `create`: an archive may begin there.
@@ -84,19 +84,18 @@ def check_may_begin(source: Files, path: str, place: str, *, create: bool) -> No
         raise _unstamped(place, file)
 
 
-def push_bytes(name: str, data: bytes, target: Destination) -> PushResult:
+def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
     """The same for bytes that are in no file here."""
     return _archive(_examine(name, data, name), target, False)
 
 
-def _archive(file: _File, target: Destination, create: bool) -> PushResult:
+def _archive(file: _File, target: Backend, create: bool) -> PushResult:
     if create and file.history is None:
         raise BadInput(f"{file.name} begins no archive", remedy="--create goes with a .history file")
     try:
         if file.history is not None or not _has_history(target, file):
             _check_archive(target, file, create)
         did = _put(target, file)
-        target.settle(file.name)
     except OSError as error:
         raise _failed(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)
@@ -154,7 +153,7 @@ def _examine(name: str, data: bytes, path: str) -> _File:
 # --- whose archive it is -------------------------------------------------------------------------
 
 
-def _has_history(target: Destination, segment: _File) -> bool:
+def _has_history(target: Backend, segment: _File) -> bool:
     """Whether the history of this segment is there. That is the usual case, and needs no listing."""
     name = names.history_name(segment.timeline)
     held = target.read(name)
@@ -163,10 +162,10 @@ def _has_history(target: Destination, segment: _File) -> bool:
     return history_format.decode(held.data, f"{target.location}/{name}").cluster_id == segment.cluster_id
 
 
-def _check_archive(target: Destination, file: _File, create: bool) -> None:
+def _check_archive(target: Backend, file: _File, create: bool) -> None:
     """Check that the place is this cluster's archive, or that the file may begin one there."""
     histories: dict[Timeline, History] = {}
-    found = target.list()
+    found = list(target.list())
     for name in found:
         if (timeline := names.parse_history(name)) is not None and (held := target.read(name)) is not None:
             with contextlib.suppress(Corrupt, FormatTooNew):  # it stops only the segments of its timeline
@@ -188,12 +187,12 @@ def _check_archive(target: Destination, file: _File, create: bool) -> None:
         raise _unstamped(target.location, file)
 
 
-def _owners_of_segments(target: Destination, found: list[str]) -> set[bytes]:
+def _owners_of_segments(target: Backend, found: list[str]) -> set[bytes]:
     """The clusters whose segments are there, as far as their headers are readable."""
     owners = set()
     for name in found:
         if names.parse_segment(name) is not None:
-            head = target.head(name, SEGMENT_HEADER_BYTES)
+            head = target.read_range(name, 0, SEGMENT_HEADER_BYTES)
             try:
                 owners.add(segment_format.decode_header(head, f"{target.location}/{name}").cluster_id)
             except (Corrupt, FormatTooNew):
@@ -215,10 +214,10 @@ def _unstamped(directory: str, file: _File) -> RefusedByState:
 # --- the copy ------------------------------------------------------------------------------------
 
 
-def _put(target: Destination, file: _File) -> str:
+def _put(target: Backend, file: _File) -> str:
     """Give the bytes their name; return what was done."""
     old = target.read(file.name)
-    if old is not None and old.data == file.data and target.is_durable(file.name):
+    if old is not None and old.data == file.data and target.sync(file.name):
         return "there"
     if old is not None and not file.data.startswith(old.data):
         raise _other_bytes(f"{target.location}/{file.name}", file, old.data)

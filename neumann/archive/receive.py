@@ -27,8 +27,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from neumann.archive.destinations import Destination
 from neumann.archive.push import push_bytes
+from neumann.backends.base import Backend
 from neumann.env.doors import Lane
 from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import history as history_format
@@ -78,7 +78,7 @@ class WholeSegment(NamedTuple):
     data: bytes
     parts: tuple[str, ...]
 
-    def close(self, target: Destination) -> None:
+    def close(self, target: Backend) -> None:
         """Give it its name, and remove its parts, the first one first. So those that are left after a kill
         have all entries up to the segment's end."""
         push_bytes(self.name, self.data, target)
@@ -93,7 +93,7 @@ class Closer:
     removed, and the two do not hinder each other.
     """
 
-    def __init__(self, target: Destination, lane: Lane, delay_s: float = 0.0) -> None:
+    def __init__(self, target: Backend, lane: Lane, delay_s: float = 0.0) -> None:
         self._target = target
         self._lane = lane
         self._delay_s = delay_s
@@ -136,10 +136,10 @@ class Parts:
     """The state of the destination: where the next frame goes, and the parts of its segment.
 
     `name` is that of the segment, "" between two, and `_held` has its bytes so far. The last of `_parts` has
-    `_part_bytes` after `_appends` appends.
+    `_part_bytes`.
     """
 
-    def __init__(self, target: Destination, log: LogDescription, closer: Closer | None = None) -> None:
+    def __init__(self, target: Backend, log: LogDescription, closer: Closer | None = None) -> None:
         self._closer = closer
         self.last = log.base
         self.name = ""
@@ -148,7 +148,7 @@ class Parts:
         self._timeline = log.history.timeline
         self._held = bytearray()
         self._parts: list[str] = []
-        self._part_bytes = self._appends = 0
+        self._part_bytes = 0
 
     @property
     def part_bytes(self) -> int:
@@ -206,18 +206,17 @@ class Parts:
     def _append(self, data: bytearray, before: LogPoint) -> None:
         """Write frames that begin behind `before`, to the last part or to a new one."""
         header = b""
-        if not self._parts or self._appends >= self._target.appends_max:
+        if not self._parts or not self._target.capabilities.append:
             header = segment_format.encode_header(
                 SegmentHeader(self._cluster_id, self._timeline, before.index + 1, before.term, before.chain)
             )
             self._parts.append(names.segment_name(self._timeline, before.index + 1) + names.PART)
-            self._part_bytes = self._appends = 0
+            self._part_bytes = 0
         if not self.name:
             self.name = self._parts[0].removesuffix(names.PART)
             self._held += header
         self._target.append(self._parts[-1], header + data, self._part_bytes)
         self._part_bytes += len(header) + len(data)
-        self._appends += 1
         self._held += data
 
     def _finish(self) -> None:
@@ -247,13 +246,15 @@ class Parts:
             self._target.remove(name)
             return False
         assert held is not None
-        if self._target.appends_max > 1 or found.bytes < len(held.data):
+        if found.bytes == SEGMENT_HEADER_BYTES:  # the next part needs this name
+            self._target.remove(name)
+            return False
+        if self._target.capabilities.append or found.bytes < len(held.data):
             self._target.replace(name, held.data[: found.bytes], held)
-        self._target.settle(name)
         self.name = self.name or name.removesuffix(names.PART)
         self._held += held.data[SEGMENT_HEADER_BYTES if self._parts else 0 : found.bytes]
         self._parts.append(name)
-        self._part_bytes, self._appends = found.bytes, 1
+        self._part_bytes = found.bytes
         self.last = found.last
         if found.sealed:
             self._finish()
@@ -263,7 +264,7 @@ class Parts:
 async def receive(
     ask: Ask,
     addresses: Sequence[str],
-    target: Destination,
+    target: Backend,
     told: Callable[[ReceiverLag], None],
     *,
     closer: Closer | None = None,

@@ -1,25 +1,16 @@
-"""The places from which archives and snapshots are read: a directory, `host:path` over ssh, or
-`s3://bucket/prefix`.
+"""Finds the log archive and the snapshots that a command reads.
 
-All three are `Files` by path. So a catalog, a list of snapshots or a restore reads them all
-in the same way, and messages name the place as the user typed it. Tests hold these rules over all three: only
-a missing file is FileNotFoundError; a failure that may pass is retried, and then it is Unavailable. It never
-looks like the end of an archive.
+They are read by path through `Files` (backends/router.py), wherever they are stored.
 """
 
 from __future__ import annotations
 
-import posixpath
-import re
 from typing import NamedTuple
 
+from neumann.backends.location import normalize
 from neumann.env.doors import Files
 from neumann.errors import BadInput, NotFound
 from neumann.format import names
-
-_HOST_PATH = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*:.*", re.DOTALL)
-_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://(.*)", re.DOTALL)
-_BUCKET = re.compile(r"s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/.*)?", re.DOTALL)
 
 
 class Source(NamedTuple):
@@ -29,36 +20,12 @@ class Source(NamedTuple):
     snapshot_directory: str
 
 
-def place(name: str, what: str) -> str:
-    """The name in its normal form. BadInput if it names no place. Does not check that the place exists."""
-    scheme = _SCHEME.fullmatch(name)
-    if scheme is not None:
-        if not _BUCKET.fullmatch(name):
-            raise BadInput(
-                f"{what} {name!r} is no place: {scheme[1]}:// is not known here, or names no bucket",
-                remedy="name a directory, host:path or s3://bucket/prefix",
-            )
-        return f"{scheme[1]}://{re.sub('/+', '/', scheme[2])}".rstrip("/")
-    if name.startswith("/"):
-        return posixpath.normpath(name)
-    if _HOST_PATH.fullmatch(name):
-        host, _, path = name.partition(":")
-        return f"{host}:{posixpath.normpath(path) if path else '.'}"
-    raise BadInput(f"{what} {name!r} is no absolute path")
-
-
-def is_store(name: str) -> bool:
-    """Whether a place is in an object store. There a directory exists only through what is in it."""
-    return name.startswith("s3://")
-
-
 def directory(files: Files, name: str, what: str) -> str:
     """The directory `name` in its normal form. BadInput if it is no directory, NotFound if it is missing. Any
     other error in reading it is passed on."""
-    path = place(name, what)
+    path = normalize(name, what)
     if not files.exists(path):
-        remedy = "check the path, and that it is mounted"
-        raise NotFound(f"{what} {path} does not exist", remedy="check its name" if is_store(path) else remedy)
+        raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")
     found = files.stat(path)
     if not found.is_directory:
         raise BadInput(f"{what} {path} is a {found.kind}", remedy="name the directory that it lies in")

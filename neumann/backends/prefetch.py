@@ -8,12 +8,10 @@ _RESULTS_A_JOB results for each job. With one job there is no thread: each file 
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
-from neumann.backends.router import Backends
 from neumann.env.doors import Files
 from neumann.env.files import read_file
 
@@ -34,8 +32,6 @@ class Prefetcher:
         self._files = files
         self._jobs = jobs
         self._threads: ThreadPoolExecutor | None = None
-        self._own = threading.local()
-        self._opened: list[Backends] = []
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
@@ -78,15 +74,11 @@ class Prefetcher:
             self._fill()
 
     def close(self) -> None:
-        """Forget what was announced, and end the threads and their connections."""
+        """Forget what was announced, and end the threads."""
         self._forget()
         if self._threads is not None:
             self._threads.shutdown(wait=True, cancel_futures=True)
             self._threads = None
-        for places in self._opened:
-            places.close()
-        self._opened.clear()
-        self._own = threading.local()
 
     def _fill(self) -> None:
         """Start as many reads as the limits allow."""
@@ -116,14 +108,4 @@ class Prefetcher:
             from concurrent.futures import ThreadPoolExecutor  # a local restore has one job, and no thread
 
             self._threads = ThreadPoolExecutor(self._jobs, thread_name_prefix="fetch")
-        return self._threads.submit(lambda: work(self._files_here(), path))
-
-    def _files_here(self) -> Files:
-        """The files for this thread alone: an ssh connection takes one command at a time."""
-        if not isinstance(self._files, Backends):
-            return self._files
-        here: Backends | None = getattr(self._own, "places", None)
-        if here is None:
-            here = self._own.places = self._files.another()
-            self._opened.append(here)
-        return here
+        return self._threads.submit(work, self._files, path)

@@ -1,37 +1,33 @@
-"""Files on another host or in an object store, read in parts over a connection."""
+"""Presents a remote object as an open file."""
 
 from __future__ import annotations
 
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from neumann.env.doors import ReadableFile
 
-SCHEME = "s3://"
 _AHEAD_BYTES = 4 * 1024 * 1024
 
 
-class Parts(Protocol):
-    """The connection to the files of one place."""
+class Ranges(Protocol):
+    """Storage that reads parts of objects."""
 
-    def read(self, path: str, length: int, offset: int) -> bytes:
-        """The part of the file at `offset`. It must lie inside the file."""
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        """Up to `length` bytes; fewer only at the end."""
         ...
 
 
-T = TypeVar("T", bound=Parts)
-
-
-class RemoteFile(Generic[T]):
+class RemoteFile:
     """See doors.ReadableFile. The size is that at the time of opening. Nothing stays open."""
 
-    def __init__(self, files: T, path: str, size: int) -> None:
-        self._files = files
-        self._path = path
+    def __init__(self, storage: Ranges, key: str, size: int) -> None:
+        self._storage = storage
+        self._key = key
         self._size = size
 
     def pread(self, length: int, offset: int) -> bytes:
         length = min(length, self._size - offset)
-        return self._files.read(self._path, length, offset) if length > 0 else b""
+        return self._storage.read_range(self._key, offset, length) if length > 0 else b""
 
     def size(self) -> int:
         return self._size

@@ -1,91 +1,120 @@
-"""Files by any name: `/path` on this machine, `host:path` on another host, `s3://bucket/key` in a store.
+"""Finds the backend of a location, and reads files by their full names.
 
-So code can read an archive or a snapshot by its path, wherever it is. `close` ends the connections.
-The modules for other places are loaded when a path names one.
+Recovery and snapshot code reads through `Files` (env/doors.py), so it treats a node's own directory and a
+repository alike, and its messages name paths as the user typed them.
 """
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING
+import importlib
+import threading
+from collections.abc import Iterable
 
-from neumann.backends.remote import SCHEME, ReadAhead
-from neumann.env.disk import RealDisk
-from neumann.env.doors import Files, FileStat, ReadableFile
-
-if TYPE_CHECKING:
-    from neumann.backends.s3 import ObjectFiles
-    from neumann.backends.ssh import SshFiles
-
-_HOST_PATH = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.@-]*):.*", re.DOTALL)
-
-
-def host_of(path: str) -> str:
-    """The host in `host:path`, or "" for other names."""
-    found = None if path.startswith(SCHEME) else _HOST_PATH.fullmatch(path)
-    return found[1] if found else ""
-
-
-def is_elsewhere(path: str) -> bool:
-    """Whether this names a file on another host or in an object store."""
-    return path.startswith(SCHEME) or bool(host_of(path))
+from neumann.backends.base import Backend, Entry
+from neumann.backends.directory import DirectoryBackend
+from neumann.backends.location import normalize, parse
+from neumann.env.doors import Disk, FileStat, ReadableFile
 
 
 class Backends:
-    """See the module, and doors.Files."""
+    """The open backends of one process or command. Any number of threads may share it."""
 
-    def __init__(self, disk: RealDisk) -> None:
+    def __init__(self, disk: Disk, token: bytes = b"") -> None:
         self.disk = disk
-        self._hosts: dict[str, SshFiles] = {}
-        self._objects: ObjectFiles | None = None
+        self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token)}
+        self._mounted: dict[str, Backend] = {}
+        self._listed: dict[str, dict[str, Entry]] = {}
+        self._lock = threading.Lock()
 
-    def open(self, path: str) -> ReadableFile:
-        files = self._of(path)
-        return files.open(path) if files is self.disk else ReadAhead(files.open(path))
+    def backend(self, location: str) -> Backend:
+        """The backend rooted at a location. Makes no request."""
+        backend, key = self._route(location)
+        return backend.at(key)
 
-    def exists(self, path: str) -> bool:
-        return self._of(path).exists(path)
+    def repository(self, location: str, key_file: str = "") -> Backend:
+        """The backend of a repository."""
+        assert not key_file
+        return self.backend(location)
 
-    def stat(self, path: str) -> FileStat:
-        return self._of(path).stat(path)
-
-    def list(self, path: str) -> list[str]:
-        return self._of(path).list(path)
-
-    def read_link(self, path: str) -> str:
-        return self._of(path).read_link(path)
-
-    def host(self, path: str) -> SshFiles | None:
-        """The files of the host in `path`, or None if it names none."""
-        host = host_of(path)
-        if host and host not in self._hosts:
-            from neumann.backends.ssh import SshFiles
-
-            self._hosts[host] = SshFiles(host)
-        return self._hosts.get(host)
-
-    def objects(self, path: str) -> ObjectFiles | None:
-        """The object store, or None if `path` names none."""
-        if not path.startswith(SCHEME):
-            return None
-        if self._objects is None:
-            from neumann.backends.s3 import ObjectFiles
-
-            self._objects = ObjectFiles()
-        return self._objects
-
-    def another(self) -> Backends:
-        """The same places for another thread, with its own connections to hosts. Listings are copied; one
-        client of the object store serves all threads."""
-        made = Backends(self.disk)
-        made._hosts = {host: files.another() for host, files in self._hosts.items()}
-        made._objects = self._objects
-        return made
+    def mount(self, backend: Backend) -> None:
+        """Serve everything at and below the backend's location from it."""
+        self._mounted = {**self._mounted, backend.location: backend}
+        self._listed.clear()
 
     def close(self) -> None:
         """End the connections. They open again when they are needed."""
-        for host in self._hosts.values():
-            host.close()
+        for backend in list(self._roots.values()):
+            backend.close()
+        self._listed.clear()
 
-    def _of(self, path: str) -> Files:
-        return self.objects(path) or self.host(path) or self.disk
+    def parallel_reads(self, *locations: str) -> int:
+        """How many threads should read from these locations; empty ones are ignored."""
+        return max((self.backend(one).capabilities.parallel_reads for one in locations if one), default=1)
+
+    def entries(self, path: str, *, after: str = "") -> dict[str, Entry]:
+        """A listing with sizes. Until the next one, `open` and `stat` of its files cost no request."""
+        backend, key = self._route(path)
+        found = self._listed[backend.path(key)] = backend.list(key, after=after)
+        return dict(found)
+
+    def require_warm(self, paths: Iterable[str]) -> None:
+        """Raise one ColdObject for all of these files that were listed as cold and have not been thawed."""
+        routes = [self._route(path) for path in paths]
+        listed = [(one, key) for one, key in routes if (entry := self._entry(one, key)) and entry.is_cold]
+        # Not every store shows in a listing that an object is thawed.
+        if listed and (listed[0][0].stat(listed[0][1]).is_cold or listed[-1][0].stat(listed[-1][1]).is_cold):
+            raise listed[0][0].cold_error(key for backend, key in listed if backend is listed[0][0])
+
+    # --- doors.Files -----------------------------------------------------------------------------
+
+    def open(self, path: str) -> ReadableFile:
+        if self._is_on_disk(path):
+            return self.disk.open(path)
+        backend, key = self._route(path)
+        entry = self._entry(backend, key)
+        return backend.open(key, entry if entry is not None and entry.kind == "file" else None)
+
+    def exists(self, path: str) -> bool:
+        if self._is_on_disk(path):
+            return self.disk.exists(path)
+        backend, key = self._route(path)
+        return backend.exists(key)
+
+    def stat(self, path: str) -> FileStat:
+        if self._is_on_disk(path):
+            return self.disk.stat(path)
+        backend, key = self._route(path)
+        entry = self._entry(backend, key)
+        if entry is None or entry.kind != "file":
+            entry = backend.stat(key)
+        return FileStat(entry.size, entry.links, 0, entry.kind, 0)
+
+    def list(self, path: str) -> list[str]:
+        return self.disk.list(path) if self._is_on_disk(path) else [*self.entries(path)]
+
+    def read_link(self, path: str) -> str:
+        backend, key = self._route(path)
+        return backend.read_link(key)
+
+    # --- routing ---------------------------------------------------------------------------------
+
+    def _is_on_disk(self, path: str) -> bool:
+        if not path.startswith("/"):
+            return ":" not in path
+        return not self._mounted or self._route(path)[0] is self._roots["/"]
+
+    def _entry(self, backend: Backend, key: str) -> Entry | None:
+        directory, _, name = backend.path(key).rpartition("/")
+        return self._listed.get(directory, {}).get(name)
+
+    def _route(self, path: str) -> tuple[Backend, str]:
+        if self._mounted:
+            normal = normalize(path)
+            for location, backend in sorted(self._mounted.items(), reverse=True):
+                if f"{normal}/".startswith(f"{location}/"):
+                    return backend, normal[len(location) + 1 :]
+        module, root, key = parse(path)
+        with self._lock:
+            if root not in self._roots:
+                self._roots[root] = importlib.import_module(module).connect(root)
+            return self._roots[root], key

@@ -1,260 +1,359 @@
-"""Files in an object store, `s3://bucket/key`, through botocore (extra `s3`).
+"""An S3 bucket as a backend, `s3://bucket/prefix`, through botocore (extra `s3`).
 
-A directory is a common beginning of keys. It exists as long as something is in it, or if somebody made it in
-a console, which stores an empty object with the directory's name and a slash. An object is written whole or
-not at all, and is durable when the put returns.
+A directory is a common prefix of keys. It exists while it has content, or if it was created in a console,
+which stores an empty object whose name ends in a slash. Every put carries a checksum.
 
-Whatever works for the `aws` command works here, because botocore is a part of it: its variables, its files
-with their profiles, and the role of a machine. AWS_REGION is read too. Each put has a checksum.
+Credentials and settings are those of the `aws` command: its variables, its profiles and the instance role.
+AWS_REGION is read too. GetObject, PutObject, DeleteObject and ListBucket are the only permissions needed.
 
-A put must not replace an object that somebody else wrote meanwhile, so it has a condition. If the store has
-no conditional puts (501), this looks at the object first and says so once: two writers at the same moment
-could then replace each other's object.
+`create` and `replace` use conditional puts. If a store has none (501), they check first and warn once: two
+concurrent writers could then overwrite each other.
 """
 
 from __future__ import annotations
 
 import base64
-import errno
 import hashlib
+import itertools
 import logging
 import os
-from collections.abc import Iterator
+import shlex
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any
 
-from neumann.backends.remote import SCHEME, RemoteFile
-from neumann.env.doors import FileStat
-from neumann.env.files import no_file
-from neumann.errors import ConfigError, NeumannError, NotFound, Unavailable
+from neumann.backends.base import (
+    DIRECTORY,
+    Backend,
+    Entry,
+    Stored,
+    concurrent_writer,
+    missing,
+    read_back_failed,
+    taken,
+)
+from neumann.backends.location import parse
+from neumann.env.doors import ReadableFile
+from neumann.errors import AccessDenied, ConfigError, Corrupt, NeumannError, NotFound, Unavailable
+
+PART_BYTES = 16 * 1024 * 1024
+"""The size of every part of an upload but the last. Cloudflare R2 rejects parts of different sizes."""
 
 _TRIES = 4
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
 _CONNECTIONS_MAX = 32
+_DELETES_MAX = 1000
 _NOT_FOUND = frozenset({"404", "NoSuchKey", "NotFound"})
-_REPLACED = frozenset({"412", "PreconditionFailed", "409", "ConditionalRequestConflict"})
-_NO_CONDITIONS = frozenset({"501", "NotImplemented"})
+_CONFLICT = frozenset({"412", "PreconditionFailed", "409", "ConditionalRequestConflict"})
+_UNSUPPORTED = frozenset({"501", "NotImplemented"})
+_DENIED = frozenset({"403", "AccessDenied"})
+_COLD_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
+_PERMISSIONS = {
+    "get_object": "s3:GetObject",
+    "head_object": "s3:GetObject",
+    "list_objects_v2": "s3:ListBucket",
+    "delete_object": "s3:DeleteObject",
+    "delete_objects": "s3:DeleteObject",
+    "list_multipart_uploads": "s3:ListBucketMultipartUploads",
+    "abort_multipart_upload": "s3:AbortMultipartUpload",
+}
+"""Every other operation needs s3:PutObject."""
 _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
 
 _log = logging.getLogger("neumann.s3")
 
 
-class Stored(NamedTuple):
-    """An object's bytes, and its tag, with which `replace` recognises it."""
-
-    data: bytes
-    tag: str
+class _Unsupported(Unavailable):
+    """The store does not implement this request."""
 
 
-class ObjectFiles:
-    """See doors.Files. One instance serves all buckets and threads."""
+class _Client:
+    """One lazily created botocore client, and what has been learned about the store."""
 
     def __init__(self) -> None:
-        self._errors, self._client = _connect()
-        self._listed: dict[str, int] = {}
-        self._has_conditions = True
+        self.has_conditions = True
+        self._lock = threading.Lock()
+        self._connected: tuple[Any, Any] | None = None
+
+    def get(self) -> tuple[Any, Any]:
+        with self._lock:
+            self._connected = self._connected or _connect()
+            return self._connected
+
+
+def connect(root: str) -> Backend:
+    """The backend of `s3://bucket`."""
+    return S3Backend(root)
+
+
+class S3Backend(Backend):
+    """See the module."""
+
+    def __init__(self, location: str) -> None:
+        super().__init__(location)
+        self._root = parse(location).root
+        self._bucket = self._root.partition("://")[2]
+        self._client = _Client()
 
     # --- reading ---------------------------------------------------------------------------------
 
-    def open(self, path: str) -> RemoteFile[ObjectFiles]:
-        size = self._listed.get(path)
-        if size is None:
-            found = self.stat(path)
-            if found.is_directory:
-                raise no_file(path, found.kind)
-            size = found.size_bytes
-        return RemoteFile(self, path, size)
+    def probe(self, *, repair: bool = False) -> None:
+        self._page("", MaxKeys=1)
 
-    def exists(self, path: str) -> bool:
-        try:
-            self.stat(path)
-        except FileNotFoundError:
-            return False
-        return True
-
-    def stat(self, path: str) -> FileStat:
-        if (size := self._listed.get(path)) is not None:
-            return FileStat(size, 1, 0, "file", 0)
-        key = _split(path)[1]
-        if key:
-            try:
-                return FileStat(self._ask("head_object", path)["ContentLength"], 1, 0, "file", 0)
-            except FileNotFoundError:
-                pass
-        if key and not any(map(_has_content, self._pages(path))):
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        return FileStat(0, 1, 0, "directory", 0)
-
-    def list(self, path: str) -> list[str]:
-        names: set[str] = set()
-        for page in self._pages(path):
-            before = len(page["Prefix"])
-            names |= {found["Prefix"][before:-1] for found in page.get("CommonPrefixes", ())}
-            sizes = {found["Key"][before:]: found["Size"] for found in page.get("Contents", ())}
-            self._listed.update({f"{path}/{name}": size for name, size in sizes.items()})
-            names |= sizes.keys()
-        return sorted(names - {""})  # the directory itself, made in a console
-
-    def check_bucket(self, path: str) -> None:
-        """NotFound if the bucket of this path does not exist. One request, however much is in it."""
-        next(self._pages(path, MaxKeys=1))
-
-    def _pages(self, path: str, **more: object) -> Iterator[dict[str, Any]]:
-        bucket, key = _split(path)
-        begin = f"{key}/" if key else ""
+    def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
+        prefix, found = self._prefix(key), {}
+        more = {"StartAfter": prefix + after} if after else {}
+        options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
         while True:
-            with self._failures(path):
-                page = self._client.list_objects_v2(Bucket=bucket, Prefix=begin, Delimiter="/", **more)
-            yield {**page, "Prefix": begin}
-            if not page.get("IsTruncated"):
-                return
+            page = self._page(key, **options, **more)
+            for one in page.get("CommonPrefixes", ()):
+                found[one["Prefix"][len(prefix) : -1]] = DIRECTORY
+            for one in page.get("Contents", ()):
+                is_thawed = "RestoreExpiryDate" in one.get("RestoreStatus", {})
+                is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
+                found[one["Key"][len(prefix) :]] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
+            if not page.get("IsTruncated") or (limit is not None and len(found) > limit):
+                return {name: found[name] for name in sorted(one for one in found if one > after)[:limit]}
             more = {"ContinuationToken": page["NextContinuationToken"]}
 
-    def read_link(self, path: str) -> str:
-        raise OSError(errno.EINVAL, "an object is no link", path)
+    def stat(self, key: str) -> Entry:
+        if not self._key(key):
+            self.probe()
+            return DIRECTORY
+        try:
+            head = self._ask("head_object", key)
+        except FileNotFoundError:
+            page = self._page(key, MaxKeys=1)
+            if page.get("Contents") or page.get("CommonPrefixes") or page.get("IsTruncated"):
+                return DIRECTORY
+            raise
+        is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
+        is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")
+        return Entry(head["ContentLength"], "file", is_cold, head.get("ETag", ""))
 
-    def read(self, path: str, length: int, offset: int) -> bytes:
-        """The part of the object at `offset`. It must lie inside the object."""
-        return self._get(path, Range=f"bytes={offset}-{offset + length - 1}").data
+    def read(self, key: str) -> Stored | None:
+        try:
+            return self._get(key)
+        except FileNotFoundError:
+            return None
 
-    def get(self, path: str) -> Stored:
-        """The whole object."""
-        return self._get(path)
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        try:
+            return self._get(key, Range=f"bytes={offset}-{offset + length - 1}").data if length else b""
+        except EOFError:
+            return b""
 
-    def _get(self, path: str, **part: str) -> Stored:
-        """botocore repeats a request, but not if the connection ends within the answer."""
-        errors = self._errors
-        for further in reversed(range(_TRIES)):
-            found = self._ask("get_object", path, **part)
+    def thaw_command(self, paths: Iterable[str]) -> str:
+        endpoint = self._client.get()[1].meta.endpoint_url
+        option = "" if endpoint.endswith(".amazonaws.com") else f" --endpoint-url {shlex.quote(endpoint)}"
+        keys = shlex.join(parse(path).key for path in paths)
+        return (
+            f"thaw them: for key in {keys}; do aws s3api restore-object{option} --bucket {self._bucket} "
+            '--key "$key" --restore-request Days=7; done'
+        )
+
+    def _page(self, key: str, **options: object) -> dict[str, Any]:
+        return self._request("list_objects_v2", key, Prefix=self._prefix(key), Delimiter="/", **options)
+
+    def _get(self, key: str, **options: str) -> Stored:
+        """botocore retries a request, but not if the connection ends within the response body."""
+        errors = self._client.get()[0]
+        for tries_left in reversed(range(_TRIES)):
+            found = self._ask("get_object", key, **options)
             try:
                 return Stored(found["Body"].read(), found.get("ETag", ""))
             except (errors.HTTPClientError, errors.IncompleteReadError) as error:
-                if not further:
-                    raise _failed(path, error) from error
+                if not tries_left:
+                    raise _failed(self.path(key), error) from error
         raise AssertionError("unreachable")
 
     # --- writing ---------------------------------------------------------------------------------
 
-    def create(self, path: str, data: bytes) -> None:
-        """Write a new object; FileExistsError if there is one."""
-        if self._put_if(path, data, IfNoneMatch="*"):
-            return
-        if self.exists(path):
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        self.put(path, data)
+    def create(self, key: str, data: bytes) -> None:
+        self._create(key, data)
+        self._read_back(key, data)
 
-    def replace(self, path: str, data: bytes, tag: str) -> None:
-        """Replace the object that has this tag; FileExistsError if another one has taken its place."""
-        if self._put_if(path, data, IfMatch=tag):
-            return
-        if self._ask("head_object", path).get("ETag") != tag:
-            raise FileExistsError(errno.EEXIST, "was replaced meanwhile", path)
-        self.put(path, data)
+    def append(self, key: str, data: bytes, offset: int) -> None:
+        """Without a read-back, which would double the requests of a stream."""
+        assert not offset, "an object cannot grow"
+        try:
+            self._create(key, data)
+        except FileExistsError as error:
+            raise concurrent_writer(self.path(key)) from error
 
-    def _put_if(self, path: str, data: bytes, **condition: str) -> bool:
-        """Write the object if the condition holds, else FileExistsError. False if the store has no
-        conditions, and nothing was written."""
-        if self._has_conditions:
+    def write(self, key: str, data: bytes) -> None:
+        self._put(key, data)
+
+    def replace(self, key: str, data: bytes, old: Stored) -> None:
+        try:
             try:
-                self.put(path, data, **condition)
+                is_done = self._put_if(key, data, IfMatch=old.tag)
+            except FileExistsError:  # Ceph and DigitalOcean Spaces compare the ETag without its quotes
+                is_done = self._put_if(key, data, IfMatch=old.tag.strip('"'))
+            if not is_done:
+                if self._ask("head_object", key).get("ETag") != old.tag:
+                    raise taken(self.path(key))
+                self._put(key, data)
+        except FileNotFoundError as error:  # deleted meanwhile, which is a change too
+            raise taken(self.path(key)) from error
+        self._read_back(key, data)
+
+    def upload(self, key: str) -> _Upload:
+        return _Upload(self, key, PART_BYTES)
+
+    def remove(self, key: str) -> None:
+        try:
+            self._ask("delete_object", key)
+        except FileNotFoundError:  # Google Cloud Storage reports it
+            return
+
+    def remove_all(self, keys: Iterable[str]) -> None:
+        waiting = iter(keys)
+        while batch := [*itertools.islice(waiting, _DELETES_MAX)]:
+            objects = {"Objects": [{"Key": self._key(key)} for key in batch], "Quiet": True}
+            try:
+                is_done = not self._request("delete_objects", batch[0], Delete=objects).get("Errors")
+            except (Unavailable, FileNotFoundError):
+                is_done = False
+            if not is_done:  # not every store deletes in batches; a real failure is raised here
+                super().remove_all(batch)
+
+    def abort_uploads(self, begun_before_ns: int) -> None:
+        try:
+            found = self._request("list_multipart_uploads", "", Prefix=self._prefix(""))
+            for one in found.get("Uploads", ()):
+                if one["Initiated"].timestamp() * 1e9 <= begun_before_ns:
+                    self._request("abort_multipart_upload", "", Key=one["Key"], UploadId=one["UploadId"])
+        except (Unavailable, FileNotFoundError) as error:
+            _log.info("abandoned uploads are left to the bucket's lifecycle rule: %s", error)
+
+    def _exercise(self, key: str) -> None:
+        super()._exercise(key)
+        upload = _Upload(self, key, 1)  # one part, which as the last may have any size
+        upload.write(b"1")
+        upload.commit(lambda file: file.close())
+
+    def _create(self, key: str, data: bytes) -> None:
+        if not self._put_if(key, data, IfNoneMatch="*"):
+            if self.exists(key):
+                raise taken(self.path(key))
+            self._put(key, data)
+
+    def _put_if(self, key: str, data: bytes, **condition: str) -> bool:
+        """Put the object if the condition holds, else FileExistsError. False if the store has no
+        conditional puts, and nothing was written."""
+        if self._client.has_conditions:
+            try:
+                self._put(key, data, **condition)
                 return True
-            except NotImplementedError:
-                self._has_conditions = False
-                _log.warning(
-                    "%s has no conditional puts: let only one program write there", SCHEME + _split(path)[0]
-                )
+            except _Unsupported:
+                self._client.has_conditions = False
+                _log.warning("%s has no conditional puts: let only one program write there", self._root)
         return False
 
-    def put(self, path: str, data: bytes, **condition: str) -> None:
-        """Write the object, whatever is there. A bucket with Object Lock refuses a put without a checksum."""
-        self._listed.clear()
-        self._ask("put_object", path, Body=data, ContentMD5=_md5(data), **condition)
+    def _put(self, key: str, data: bytes, **condition: str) -> None:
+        """A bucket with Object Lock rejects a put without a checksum."""
+        self._ask("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
 
-    def upload(self, path: str) -> Upload:
-        """Begin an object that is too large for one put."""
-        return Upload(self, path, self._ask("create_multipart_upload", path)["UploadId"])
+    def _read_back(self, key: str, data: bytes) -> None:
+        found = self.read(key)
+        if found is None or found.data != data:
+            raise read_back_failed(self.path(key))
 
-    def unfinished(self, path: str) -> Iterator[tuple[Upload, int]]:
-        """Uploads below `path` that nobody has finished yet, and when each began (ns since 1970)."""
-        bucket, key = _split(path)
-        with self._failures(path):
-            found = self._client.list_multipart_uploads(Bucket=bucket, Prefix=f"{key}/" if key else "")
-        for one in found.get("Uploads", ()):
-            yield Upload(self, f"{SCHEME}{bucket}/{one['Key']}", one["UploadId"]), _ns(one["Initiated"])
+    # --- requests --------------------------------------------------------------------------------
 
-    def delete(self, path: str) -> None:
-        """Remove the object, if it is there."""
-        self._listed.clear()
-        self._ask("delete_object", path)
+    def _key(self, key: str) -> str:
+        return self.path(key)[len(self._root) + 1 :]
 
-    # --- the store -------------------------------------------------------------------------------
+    def _prefix(self, key: str) -> str:
+        return f"{self._key(key)}/".lstrip("/")
 
-    def _ask(self, operation: str, path: str, **options: object) -> dict[str, Any]:
-        bucket, key = _split(path)
-        with self._failures(path):
-            found: dict[str, Any] = getattr(self._client, operation)(Bucket=bucket, Key=key, **options)
+    def _ask(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+        return self._request(operation, key, Key=self._key(key), **options)
+
+    def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+        with self._translated(operation, key):
+            found: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
             return found
 
     @contextmanager
-    def _failures(self, path: str) -> Iterator[None]:
-        """Turn botocore's errors into ours. botocore has already repeated what may pass."""
+    def _translated(self, operation: str, key: str) -> Iterator[None]:
+        """Turn botocore's errors into ours. botocore has already retried the transient ones."""
+        errors, path = self._client.get()[0], self.path(key)
         try:
             yield
-        except self._errors.ClientError as error:
+        except errors.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code"))
-            if code in _NOT_FOUND:
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path) from error
-            if code in _REPLACED:
-                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path) from error
-            if code in _NO_CONDITIONS:
-                raise NotImplementedError(path) from error
+            if code in _NOT_FOUND and operation != "list_objects_v2":
+                raise missing(path) from error
+            if code in _CONFLICT:
+                raise taken(path) from error
+            if code == "InvalidRange":
+                raise EOFError(path) from error
+            if code == "InvalidObjectState":
+                raise self.cold_error([key]) from error
+            if code in _UNSUPPORTED:
+                raise _Unsupported(f"{path}: the object store does not support {operation}") from error
+            if code in _DENIED:
+                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject")) from error
             if code == "NoSuchBucket":
-                bucket = SCHEME + _split(path)[0]
-                raise NotFound(
-                    f"{bucket} does not exist", remedy="check its name and the endpoint"
-                ) from error
+                remedy = "check its name and the endpoint"
+                raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
             raise _failed(path, error) from error
-        except (self._errors.NoCredentialsError, self._errors.CredentialRetrievalError) as error:
+        except (errors.NoCredentialsError, errors.CredentialRetrievalError) as error:
             raise _no_credentials(error) from error
-        except self._errors.BotoCoreError as error:
+        except errors.BotoCoreError as error:
             raise _failed(path, error) from error
 
 
-class Upload:
-    """An object that is sent in parts. Nobody sees it before `finish`."""
+class _Upload:
+    """A multipart upload, or a single put if the object is smaller than one part."""
 
-    def __init__(self, objects: ObjectFiles, path: str, upload_id: str) -> None:
-        self._objects = objects
-        self._path = path
-        self._id = upload_id
+    def __init__(self, backend: S3Backend, key: str, part_bytes: int) -> None:
+        self._backend = backend
+        self._key = key
+        self._part_bytes = part_bytes
+        self._held = bytearray()
+        self._id = ""
         self._parts: list[dict[str, Any]] = []
 
-    def append(self, data: bytes) -> None:
-        """Send the next part: at least 5 MiB, unless it is the last one."""
-        number = len(self._parts) + 1
+    def write(self, data: bytes) -> None:
+        self._held += data
+        while len(self._held) >= self._part_bytes:
+            self._send_part()
+
+    def commit(self, verify: Callable[[ReadableFile], None]) -> None:
+        if self._id:
+            if self._held:
+                self._send_part()
+            self._ask("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
+            self._id = ""
+        else:
+            self._backend.write(self._key, bytes(self._held))
+        try:
+            verify(self._backend.open(self._key))
+        except Corrupt:
+            self._backend.remove(self._key)
+            raise
+
+    def abort(self) -> None:
+        if self._id:
+            self._ask("abort_multipart_upload")
+
+    def _send_part(self) -> None:
+        self._id = self._id or self._backend._ask("create_multipart_upload", self._key)["UploadId"]
+        data, number = bytes(self._held[: self._part_bytes]), len(self._parts) + 1
+        del self._held[: self._part_bytes]
         sent = self._ask("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
         self._parts.append({"PartNumber": number, "ETag": sent["ETag"]})
 
-    def finish(self) -> None:
-        """Make it an object, and replace any other with that name."""
-        self._ask("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
-
-    def abort(self) -> None:
-        """Forget it, and what was sent."""
-        self._ask("abort_multipart_upload")
-
     def _ask(self, operation: str, **options: object) -> dict[str, Any]:
-        self._objects._listed.clear()
-        return self._objects._ask(operation, self._path, UploadId=self._id, **options)
+        return self._backend._ask(operation, self._key, UploadId=self._id, **options)
 
 
 def _md5(data: bytes) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
-
-
-def _ns(time: datetime) -> int:
-    return int(time.timestamp()) * 1_000_000_000
 
 
 def _connect() -> tuple[Any, Any]:
@@ -292,8 +391,8 @@ def _connect() -> tuple[Any, Any]:
 
 
 def _may_have_role() -> bool:
-    """Whether this may be a machine of Amazon, whose own service would know credentials. Elsewhere nothing
-    answers there, and a missing credential would be reported late."""
+    """Whether this may be an EC2 instance. Elsewhere the metadata service does not answer, and missing
+    credentials would be reported only after a timeout."""
     if "AWS_EC2_METADATA_SERVICE_ENDPOINT" in os.environ:
         return True
     for path in _MACHINE_VENDORS:
@@ -313,19 +412,17 @@ def _no_credentials(error: object) -> ConfigError:
     )
 
 
+def _denied(path: str, permission: str) -> AccessDenied:
+    return AccessDenied(
+        f"{path}: access denied: the credentials are invalid or lack the permission {permission}",
+        remedy=f"check the AWS_ variables of the environment, and grant {permission}",
+        detail={"path": path, "permission": permission},
+    )
+
+
 def _failed(path: str, error: Exception) -> Unavailable:
     text = " ".join(str(error).split())[:500]
     return Unavailable(
         f"{path}: the object store failed: {text}",
         remedy="check the AWS_ variables of the environment; try again",
     )
-
-
-def _has_content(page: dict[str, Any]) -> bool:
-    return bool(page.get("Contents") or page.get("CommonPrefixes"))
-
-
-def _split(path: str) -> tuple[str, str]:
-    """(bucket, key); the key has no slash at its ends."""
-    bucket, _, key = path.removeprefix(SCHEME).partition("/")
-    return bucket, key.strip("/")

@@ -1,14 +1,15 @@
-"""Files on another host, `host:path`, over ssh, for archives, snapshots and restores.
+"""A directory on another host as a backend, `host:path`, over ssh.
 
-One ssh runs a POSIX shell on the other host, which takes commands and returns their output. A file that is
-written has an ssh of its own, and is its input. What is added to it later is in a command, if it is short.
-The other host needs sshd, sh, cat, head, tail, ls, ln, mkdir, mv, rm and sync, of any make. It needs no
-program of ours, and no rsync: a shell can link without replacing, and can sync, which rsync can't report. An
-old `sync` syncs the whole host, and on some systems doesn't wait for it; then a warning says so. `ssh` is the
-user's own, with the user's ~/.ssh/config; NEUMANN_SSH names another command. It never asks for a password.
+Each connection runs a POSIX shell on the other host, which needs sh, cat, head, tail, ls, ln, mkdir, mv, rm
+and sync, and no program of ours. A shell can link without replacing and can sync, which rsync cannot report.
+An old `sync` syncs the whole host, and on some systems does not wait; then a warning says so. A large write
+is the input of an ssh process of its own, and a short append is part of a command.
 
-If the connection is lost, a command that only reads is repeated. Any other raises Unavailable, and its
-outcome is unknown. A missing file raises FileNotFoundError, as on any disk. Use one object in one thread.
+Reads use the host's sftp-server (sftp.py), so that they start no process there. Without one they use `head`
+and `tail`.
+
+`ssh` is the user's own, with the user's ~/.ssh/config; NEUMANN_SSH names another command. It never asks for a
+password. If the connection is lost, a read is retried. A write raises Unavailable, with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -22,14 +23,18 @@ import secrets
 import shlex
 import subprocess
 import tempfile
+import threading
 import time
-from collections.abc import Sequence
-from typing import IO
+from collections.abc import Callable, Sequence
+from typing import IO, TypeVar
 
+from neumann.backends.base import Backend, Entry
+from neumann.backends.directory import DirectoryBackend, as_entry
 from neumann.backends.remote import RemoteFile
-from neumann.env.doors import KINDS, FileStat
+from neumann.backends.sftp import SERVERS, Sftp
+from neumann.env.doors import KINDS, FileStat, ReadableFile
 from neumann.env.files import no_file
-from neumann.errors import NeumannError, Unavailable
+from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format.names import PART
 
 COMMAND_VARIABLE = "NEUMANN_SSH"
@@ -49,6 +54,8 @@ _SYNC_KINDS = "if sync --help 2>&1 </dev/null | grep -q FILE; then echo file; el
 
 _PAUSES_S = (0.5, 2.0)
 _LISTINGS = 8
+_HANDSHAKES_MAX = 4
+"""By default, sshd begins to drop new connections when 10 are not yet authenticated."""
 _CHUNK_BYTES = 1024 * 1024
 _SAID_BYTES_MAX = 1000
 _PRINTED_BYTES_MAX = 16 * 1024
@@ -66,6 +73,36 @@ _ERRORS = {
 } | {"cannot overwrite existing file": errno.EEXIST, "No such file": errno.ENOENT}
 
 _log = logging.getLogger("neumann.ssh")
+T = TypeVar("T")
+
+
+def connect(root: str) -> Backend:
+    """The backend of `host:`."""
+    return SshBackend(root)
+
+
+class SshBackend(DirectoryBackend):
+    """See the module."""
+
+    capabilities = DirectoryBackend.capabilities._replace(parallel_reads=16)
+
+    def __init__(self, location: str) -> None:
+        self._host = SshFiles(location.partition(":")[0])
+        super().__init__(self._host, location)
+
+    def close(self) -> None:
+        self._host.close()
+
+    def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
+        found = self._host.listing(self.path(key))
+        self._note_leftovers(self.path(key), found)
+        return {name: as_entry(found[name]) for name in sorted(one for one in found if one > after)[:limit]}
+
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        return self._host.read_range(self.path(key), offset, length)
+
+    def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        return Backend.open(self, key, entry)
 
 
 class _Lost(Exception):
@@ -76,6 +113,7 @@ class _Shell:
     """One connection: it runs one command after the other, and returns output and errors."""
 
     def __init__(self, command: Sequence[str], host: str) -> None:
+        self.sftp: Sftp | None = None
         self._token = secrets.token_hex(16).encode()
         self._said: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - `close` ends it
         try:
@@ -100,6 +138,21 @@ class _Shell:
         except OSError as error:
             raise _Lost(self._last_words()) from error
         return self._answer(process.stdout.fileno())
+
+    def start_sftp(self) -> None:
+        """Replace the shell by the host's sftp-server, if it has one."""
+        script = f'for p in {" ".join(SERVERS)}; do if [ -x "$p" ]; then echo "$p"; break; fi; done'
+        if not (server := self.run(script)[0].strip()):
+            return
+        requests, responses = self._process.stdin, self._process.stdout
+        assert requests is not None and responses is not None
+        try:
+            requests.write(b"echo; exec " + server + b"\n")
+            requests.flush()
+            responses.read(1)  # the shell has read its last command, and will not consume a request
+            self.sftp = Sftp(requests, responses)
+        except (EOFError, BrokenPipeError) as error:
+            raise _Lost(self._last_words()) from error
 
     def _answer(self, fd: int) -> tuple[bytes, str]:
         mark = b"\n" + self._token + b" "
@@ -133,28 +186,26 @@ class _Shell:
                     stream.close()
 
 
-class SshFiles:
-    """See doors.WritableFiles; every path begins with `host:`."""
+_Pool = list[_Shell]
 
-    def __init__(self, host: str, command: Sequence[str] = ()) -> None:
+
+class SshFiles:
+    """See doors.WritableFiles; every path begins with `host:`. Each call takes a connection from a pool."""
+
+    def __init__(self, host: str) -> None:
         assert not host.startswith("-")
         self._host = host
-        self._command = command or shlex.split(os.environ.get(COMMAND_VARIABLE, "")) or ("ssh",)
-        self._shell: _Shell | None = None
-        self._listed: dict[str, FileStat] = {}
+        self._command = shlex.split(os.environ.get(COMMAND_VARIABLE, "")) or ["ssh"]
+        self._shells: _Pool = []
+        self._readers: _Pool = []
+        self._handshakes = threading.Semaphore(_HANDSHAKES_MAX)
         self._sync_kind = ""
 
-    def another(self) -> SshFiles:
-        """The same host for another thread, with its own connection. Listings are copied."""
-        made = SshFiles(self._host, self._command)
-        made._listed = dict(self._listed)
-        return made
-
     def close(self) -> None:
-        """End the connection, if there is one."""
-        shell, self._shell = self._shell, None
-        if shell is not None:
-            shell.close()
+        """End the idle connections."""
+        for pool in (self._shells, self._readers):
+            while (shell := _take(pool)) is not None:
+                shell.close()
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -162,66 +213,69 @@ class SshFiles:
         if create:
             self._change(f"(set -C; : > {self._quoted(path)})", path)
             return SshFile(self, path, 0)
-        found = self._plain(path)
+        found = self.stat(path)
         if found.kind != "file":
             raise no_file(path, found.kind)
         return SshFile(self, path, found.size_bytes)
 
     def exists(self, path: str) -> bool:
         try:
-            self._ask(f"ls -lnd -- {self._quoted(path)}", path)
+            self._stat(path, follow=False)
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True
 
     def stat(self, path: str) -> FileStat:
-        output = self._ask(f"ls -lndL -- {self._quoted(path)}", path)
-        return _parse(output.decode(errors="surrogateescape"))[1]
+        return self._stat(path, follow=True)
 
-    def _listing(self, path: str) -> list[str]:
-        output = self._ask(f"ls -lnA -- {self._quoted(path)}", path)
-        lines = output.decode(errors="surrogateescape").splitlines()
-        found = dict(_parse(line) for line in lines if not line.startswith("total "))
-        self._listed.update({f"{path}/{name}": stat for name, stat in found.items() if stat.links})
-        return sorted(found)
+    def _stat(self, path: str, *, follow: bool) -> FileStat:
+        def ask(shell: _Shell) -> FileStat:
+            if shell.sftp is not None:
+                return shell.sftp.stat(path, follow=follow)
+            output = _run(shell, f"ls -lnd{'L' if follow else ''} -- {self._quoted(path)}", path)
+            return _parse(output.decode(errors="surrogateescape"))[1]
 
-    def list(self, path: str) -> list[str]:
+        return self._using(self._readers, ask, _PAUSES_S)
+
+    def listing(self, path: str) -> dict[str, FileStat]:
+        """The files in a directory, from one command."""
         for _ in range(_LISTINGS):
             try:
-                return self._listing(path)
-            except FileNotFoundError:  # of the directory, or of a name that went meanwhile
+                output = self._ask(f"ls -lnA -- {self._quoted(path + '/')}", path)
+            except FileNotFoundError:  # of the directory, or of a file that was deleted meanwhile
                 if not self.exists(path):
-                    return []
+                    return {}
+                continue
+            lines = output.decode(errors="surrogateescape").splitlines()
+            return dict(_parse(line) for line in lines if not line.startswith("total "))
         raise Unavailable(
-            f"{path} could not be listed: names went away during each of {_LISTINGS} tries",
+            f"{path} could not be listed: files were deleted during each of {_LISTINGS} attempts",
             remedy="try again when less is written there",
         )
 
+    def list(self, path: str) -> list[str]:
+        return sorted(self.listing(path))
+
     def read_link(self, path: str) -> str:
-        if path in self._listed:
+        if self._stat(path, follow=False).kind != "link":
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), path)
         output = self._ask(f"ls -lnd -- {self._quoted(path)}", path).decode(errors="surrogateescape")
-        name, _, content = output.rstrip("\n").partition(" -> ")
-        if not name.startswith("l"):
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), path)
-        return content
+        return output.rstrip("\n").partition(" -> ")[2]
 
-    def read(self, path: str, length: int, offset: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end."""
-        name = self._quoted(path)
-        if not offset:
-            return self._ask(f"head -c {length} -- {name}", path)
-        return self._ask(f"tail -c +{offset + 1} -- {name} | head -c {length}", path)
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        """Up to `length` bytes of the file with the path `key`; fewer only at the end."""
 
-    def _plain(self, path: str) -> FileStat:
-        """The state of a file: from the last listing of its directory, or else from the host."""
-        return self._listed.get(path) or self.stat(path)
+        def read(shell: _Shell) -> bytes:
+            if shell.sftp is not None:
+                return shell.sftp.read(key, offset, length)
+            return _run(shell, f"tail -c +{offset + 1} -- {self._quoted(key)} | head -c {length}", key)
+
+        return self._using(self._readers, read, _PAUSES_S)
 
     # --- writing ---------------------------------------------------------------------------------
 
     def append(self, path: str, data: bytes, offset: int) -> None:
         """Write at the end of a file. The end must be at `offset`; Unavailable if it is elsewhere."""
-        self._listed.clear()
         name = self._quoted(path)
         is_there = f'[ "$(wc -c < {name})" -eq {offset} ]'
         # This is ten times as fast as another ssh, but printf has no clear word for a full disk.
@@ -297,37 +351,44 @@ class SshFiles:
         return shlex.quote(name or ".")
 
     def _ask(self, script: str, path: str) -> bytes:
-        """The output of a command that only reads. It is repeated if the connection was lost."""
-        for pause_s in (*_PAUSES_S, None):
+        """The output of a command that only reads. It is retried if the connection was lost."""
+        return self._using(self._shells, lambda shell: _run(shell, script, path), _PAUSES_S)
+
+    def _change(self, script: str, path: str) -> bytes:
+        """The output of a command that changes something. It is not retried."""
+        return self._using(self._shells, lambda shell: _run(shell, script, path), ())
+
+    def _using(self, pool: _Pool, work: Callable[[_Shell], T], pauses_s: Sequence[float]) -> T:
+        for pause_s in (*pauses_s, None):
             try:
-                output, said = self._connected().run(script)
-                break
-            except _Lost as lost:
-                self.close()
+                return self._attempt(pool, work)
+            except (_Lost, EOFError) as lost:
+                self.close()  # the idle connections are probably lost too
                 if pause_s is None:
                     raise self._unreachable(str(lost)) from None
                 time.sleep(pause_s)
-        if said:
-            raise _os_error(said, path)
-        return output
+        raise AssertionError("unreachable")
 
-    def _change(self, script: str, path: str) -> bytes:
-        """The output of a command that changes something. It is not repeated."""
-        self._listed.clear()
+    def _attempt(self, pool: _Pool, work: Callable[[_Shell], T]) -> T:
+        shell = _take(pool)
         try:
-            output, said = self._connected().run(script)
-        except _Lost as lost:
-            self.close()
-            raise self._unreachable(str(lost)) from None
-        if said:
-            raise _os_error(said, path)
-        return output
-
-    def _connected(self) -> _Shell:
-        if self._shell is None:
-            self._shell = _Shell(self._command, self._host)
-            self._shell.run(":")  # skips what a login prints
-        return self._shell
+            if shell is None:
+                with self._handshakes:
+                    if (shell := _take(pool)) is None:
+                        shell = _Shell(self._command, self._host)
+                        shell.run(":")  # skips what a login prints
+                        if pool is self._readers:
+                            shell.start_sftp()
+            result = work(shell)
+        except (OSError, Corrupt):  # a complete response, so the connection is still in step
+            pool.extend([shell] if shell is not None else [])
+            raise
+        except BaseException:
+            if shell is not None:
+                shell.close()
+            raise
+        pool.append(shell)
+        return result
 
     def _unreachable(self, said: str) -> Unavailable:
         return Unavailable(
@@ -336,15 +397,31 @@ class SshFiles:
         )
 
 
-class SshFile(RemoteFile[SshFiles]):
+class SshFile(RemoteFile):
     """See doors.WritableFile. Writes only append."""
 
+    _storage: SshFiles
+
     def pwrite(self, data: bytes, offset: int) -> None:
-        self._files.append(self._path, data, offset)
+        self._storage.append(self._key, data, offset)
         self._size = offset + len(data)
 
     def sync(self) -> None:
-        self._files.sync(self._path)
+        self._storage.sync(self._key)
+
+
+def _take(pool: _Pool) -> _Shell | None:
+    try:
+        return pool.pop()
+    except IndexError:
+        return None
+
+
+def _run(shell: _Shell, script: str, path: str) -> bytes:
+    output, said = shell.run(script)
+    if said:
+        raise _os_error(said, path)
+    return output
 
 
 def _start(arguments: list[str], **streams: int | IO[bytes]) -> subprocess.Popen[bytes]:

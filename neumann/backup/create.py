@@ -88,14 +88,10 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
         if not repository.files.exists(f"{repository.location}/{folder}/{names.MANIFEST}"):
             for file in repository.files.list(f"{repository.location}/{folder}"):
                 repository.remove(f"{folder}/{file}")
-            if not repository.is_store:
-                repository.disk.remove_tree(f"{repository.location}/{folder}")
+            repository.backend.remove_directory(folder)
             removed.append(folder)
         repository.remove_record(BEGUN, name)
-    objects = repository.files.objects(repository.location)
-    for upload, begun_ns in objects.unfinished(repository.location) if objects is not None else ():
-        if now_ns - begun_ns >= _DAY_NS:
-            upload.abort()
+    repository.backend.abort_uploads(now_ns - _DAY_NS)
     return removed
 
 
@@ -128,7 +124,8 @@ class _Work:
         for ref, path in there.items():
             self._link(ref, path)
         for ref in missing:
-            self._copy(ref, names.TABLES if repository.is_store and may_reuse else self.directory)
+            is_shared = may_reuse and not repository.backend.capabilities.hard_links
+            self._copy(ref, names.TABLES if is_shared else self.directory)
 
     def bring_condemned(self) -> None:
         """The manifest is visible, so from now on nobody condemns its tables. Those in `tables/` that were
@@ -147,12 +144,11 @@ class _Work:
 
     def _link(self, ref: TableRef, path: str) -> None:
         """Give a table of an earlier backup a name in this one."""
-        root, name = self._repository.location, names.table_name(ref.digest)
-        if self._repository.is_store or path == f"{self.directory}/{name}":
+        backend, name = self._repository.backend, names.table_name(ref.digest)
+        if not backend.capabilities.hard_links or path == f"{self.directory}/{name}":
             return
-        self._repository.disk.make_dirs(f"{root}/{self.directory}")
         try:
-            self._repository.disk.link(f"{root}/{path}", f"{root}/{self.directory}/{name}")
+            backend.link(path, f"{self.directory}/{name}")
         except FileExistsError:
             return  # another writer of this backup was faster
         except FileNotFoundError:  # it has expired meanwhile
@@ -196,7 +192,7 @@ def _find(
 
 def _directories(repository: RepositoryFiles) -> list[str]:
     """Where tables may be: in a store `tables/`, else every backup, the newest first."""
-    if repository.is_store:
+    if not repository.backend.capabilities.hard_links:
         return [names.TABLES]
     backups = filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots)))
     return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(backups, reverse=True)]

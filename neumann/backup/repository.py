@@ -43,12 +43,11 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from neumann.archive import sources
-from neumann.archive.destinations import Destination, destination
 from neumann.archive.sources import Source
+from neumann.backends.base import Backend
+from neumann.backends.location import normalize
 from neumann.backends.router import Backends
-from neumann.env.doors import WritableFiles
-from neumann.env.files import read_file
-from neumann.errors import BadInput, Corrupt, NotFound, Unavailable
+from neumann.errors import BadInput, Corrupt, NotFound
 from neumann.format import names
 from neumann.format.checksum import crc32c
 from neumann.format.manifest import Manifest
@@ -62,7 +61,6 @@ KINDS = (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, LOG, PIN)
 """The kinds of records."""
 
 _SUFFIX = ".json"
-_TRIES = 20
 _NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.:-]{0,199}")
 
 
@@ -117,29 +115,19 @@ class Marked(NamedTuple):
 
 
 class RepositoryFiles:
-    """See the module. Paths of its methods are relative to `place`. Use one object in one thread."""
+    """See the module. Paths of its methods are relative to `location`. Use one object in one thread."""
 
-    def __init__(self, places: Backends, name: str, token: bytes) -> None:
-        """`name` is absolute, `token` random: it makes temporary names. NotFound if a directory is missing:
-        it may be one that is not mounted."""
-        self.files = places
-        self.location = (
-            sources.place(name, "the repository")
-            if sources.is_store(name)
-            else sources.directory(places, name, "the repository")
-        )
+    def __init__(
+        self, backends: Backends, location: str, token: bytes, encryption_key_file: str = ""
+    ) -> None:
+        """`location` is absolute. `token` is random, and makes the names of this writer's records unique.
+        NotFound if a directory is missing: it may be a volume that is not mounted."""
+        self.files = backends
+        self.location = normalize(location, "the repository")
+        self.backend = backends.repository(self.location, encryption_key_file)
         self.token = token
-        self._folders: dict[str, Destination] = {}
-
-    @property
-    def is_store(self) -> bool:
-        """Whether it is in an object store. That has no hard links, so its tables lie in `tables/`."""
-        return sources.is_store(self.location)
-
-    @property
-    def disk(self) -> WritableFiles:
-        """The file system that it is on."""
-        return self.files.host(self.location) or self.files.disk
+        if self.backend.capabilities.directories:
+            sources.directory(backends, self.location, "the repository")
 
     @property
     def snapshots(self) -> str:
@@ -180,8 +168,7 @@ class RepositoryFiles:
         for name in self.files.list(path):
             if names.parse_table(name) or name == ASKED:
                 self.remove(f"{folder}/{name}")
-        if not self.is_store and not self.files.list(path):
-            self.disk.remove_tree(path)
+        self.backend.remove_directory(folder)
 
     # --- records ---------------------------------------------------------------------------------
 
@@ -253,44 +240,22 @@ class RepositoryFiles:
     # --- small files -----------------------------------------------------------------------------
 
     def read(self, path: str) -> bytes | None:
-        """All of a file; None if it is not there."""
-        try:
-            return read_file(self.files, f"{self.location}/{path}")
-        except FileNotFoundError:
-            return None
+        """A whole file; None if it is missing."""
+        found = self.backend.read(path)
+        return None if found is None else found.data
 
     def write(self, path: str, data: bytes) -> None:
-        """Write or replace a file, atomically and durably. Its directory is made."""
-        folder, _, name = path.rpartition("/")
-        there = self.folder(folder)
-        for tries_left in reversed(range(_TRIES)):
-            old = there.read(name)
-            try:
-                if old is None:
-                    there.create(name, data)
-                elif old.data != data:
-                    there.replace(name, data, old)
-            except (FileExistsError, Unavailable):  # somebody else writes it too: the last one wins
-                if not tries_left:
-                    raise
-                continue
-            there.settle(name)
-            return
+        """Write or replace a file, atomically and durably."""
+        self.backend.write(path, data)
 
     def remove(self, path: str) -> None:
-        """Remove a file, if it is there."""
-        folder, _, name = path.rpartition("/")
-        if self.files.exists(f"{self.location}/{path}"):
-            self.folder(folder).remove(name)
+        """Delete a file if it exists."""
+        self.backend.remove(path)
 
-    def folder(self, folder: str) -> Destination:
-        """One directory of the repository, such as `wal`. It is made if it is missing."""
-        if folder not in self._folders:
-            path = f"{self.location}/{folder}"
-            if not self.is_store:
-                self.disk.make_dirs(path)
-            self._folders[folder] = destination(self.files, path, self.token)
-        return self._folders[folder]
+    def folder(self, folder: str) -> Backend:
+        """One directory of the repository, such as `wal`. It is created if it is missing."""
+        self.backend.make_directory(folder)
+        return self.backend.at(folder)
 
 
 def _joined(published: Published, record: Mapping[str, Any]) -> Backup:

@@ -12,14 +12,13 @@ from urllib.parse import quote
 
 import click
 
-from neumann.backends.remote import SCHEME
+from neumann.backends.location import join, parse
 from neumann.backends.router import Backends
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import place_name
 from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
-from neumann.env.files import write_durable
 from neumann.errors import BadInput, NeumannError, Unavailable
 
 _POLL_S = 0.2
@@ -42,15 +41,10 @@ def cluster_info(call: Call, path: str | None) -> None:
 
 def _write(path: str, text: str) -> None:
     """Replace the file by this text, durably, as a whole."""
-    if path.startswith(SCHEME):
-        raise BadInput(f"--output {path}: an object store takes no such file", remedy="FILE or HOST:PATH")
-    path, places = place_name(path), Backends(RealDisk())
+    places, path = Backends(RealDisk()), place_name(path)
     try:
-        if (host := places.host(path)) is not None:
-            name, _, there = path.partition(":")
-            write_durable(host, f"{name}:{os.path.join('.', there)}", text.encode())
-        else:
-            write_durable(places.disk, path, text.encode())
+        _, root, key = parse(path)
+        places.backend(join(root, os.path.dirname(key))).write(os.path.basename(key), text.encode())
     except OSError as error:
         raise NeumannError(f"{path} can't be written: {error.strerror or error}") from error
     finally:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from neumann.backends.location import resolve
 from neumann.backends.router import Backends
 from neumann.cli import settings
 from neumann.cli.call import Call
@@ -117,14 +118,7 @@ def check_links(root: str, remedy: str, names: re.Pattern[str] = re.compile(".*"
 
 def place_name(path: str | None) -> str:
     """The same as `local`, for a place that is written."""
-    if not path:
-        return ""
-    host, colon, there = path.partition(":")
-    if not colon or "/" in host:
-        return settings.absolute(path)
-    if there.startswith("~") and not there.startswith("~/"):
-        raise BadInput(f"{path}: only ~/ is known on another host", remedy="write the whole path")
-    return f"{host}:{there.removeprefix('~/')}"
+    return resolve(path) if path else ""
 
 
 # --- an archive ----------------------------------------------------------------------------------

@@ -8,15 +8,10 @@ from __future__ import annotations
 
 import click
 
-from neumann.archive.destinations import destination
 from neumann.archive.push import check_may_begin, push
-from neumann.archive.sources import is_store
 from neumann.cli import settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import place_name, places
-from neumann.env.clock import RealEntropy
-
-_TOKEN_BYTES = 8
 
 
 @verb("wal-push")
@@ -31,15 +26,13 @@ def wal_push(call: Call, path: str, dest: str, create: bool, begin: bool) -> Non
     s3://BUCKET/PREFIX. If DEST has the same bytes already, that is success. The part that a killed copy has
     left is replaced. Other bytes under the name, and the archive of another cluster, are refused.
     """
-    token = RealEntropy().token(_TOKEN_BYTES)
     path, dest = settings.absolute(path), place_name(dest)
     with places() as files:
-        if (begin or create) and not is_store(dest):
-            directories = files.host(dest) or files.disk
-            if not directories.exists(dest):
-                check_may_begin(files.disk, path, dest, create=create)
-                directories.make_dirs(dest)
-        target = destination(files, dest, token)
+        target = files.backend(dest)
+        if (begin or create) and target.capabilities.directories and not target.exists(""):
+            check_may_begin(files.disk, path, dest, create=create)
+            target.make_directory()
+        target.probe()
         pushed = push(files.disk, path, target, create=create)
     body = {"name": pushed.name, "bytes": pushed.bytes, "did": pushed.did}
     call.show(body, lambda: f"{pushed.name}  {pushed.bytes:,} bytes  {pushed.did}")

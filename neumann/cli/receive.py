@@ -8,17 +8,16 @@ import signal
 
 import click
 
-from neumann.archive.destinations import Destination, destination
 from neumann.archive.receive import Closer, ReceiverLag, receive
+from neumann.backends.base import Backend
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import place_name, places
-from neumann.env.clock import RealClock, RealEntropy
+from neumann.env.clock import RealClock
 from neumann.env.lane import RealLane
 from neumann.env.net import RealNet
 from neumann.errors import Unavailable
 
-_TOKEN_BYTES = 8
 _CLOSE_DELAY_S = 5.0
 _SECOND_NS = 1_000_000_000
 
@@ -48,11 +47,9 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     addresses = [member["address"] for member in members]
     if not addresses:
         raise Unavailable("that node knows no members", remedy="ask another with --admin")
-    with places() as files, contextlib.ExitStack() as stack:
-        target, closing = (
-            destination(each, place_name(dest), RealEntropy().token(_TOKEN_BYTES))
-            for each in (files, stack.enter_context(contextlib.closing(files.another())))
-        )
+    with places() as files:
+        target = closing = files.backend(place_name(dest))
+        target.probe()
         status = _Status(call, round(status_interval * _SECOND_NS))
         asyncio.run(_receive(call, addresses, target, closing, status, once))
         status.show()
@@ -91,8 +88,8 @@ class _Status:
 async def _receive(
     call: Call,
     addresses: list[str],
-    target: Destination,
-    closing: Destination,
+    target: Backend,
+    closing: Backend,
     status: _Status,
     once: bool,
 ) -> None:

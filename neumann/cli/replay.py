@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from neumann.backends.router import is_elsewhere
+from neumann.backends.router import Backends
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
@@ -27,6 +27,7 @@ from neumann.cli.directories import (
     target_options,
 )
 from neumann.env import Env
+from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import frame as frame_format
 from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
@@ -113,7 +114,7 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
     needed = not dry_run and not given["to"]
     archive, wal_dir = given["archive"], local(given["archive"].wal_dir)
     repo = configured_repo(call, archive)
-    is_distant = any(is_elsewhere(name) for name in (repo, wal_dir))
+    is_distant = Backends(RealDisk()).parallel_reads(repo, wal_dir) > 1
     place = find_node(call, given["node"], needed=needed)
     return Request(
         target,

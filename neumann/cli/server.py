@@ -25,7 +25,7 @@ from typing import NoReturn, TextIO
 import uvloop
 
 from neumann import __version__
-from neumann.archive.sources import place
+from neumann.backends.location import normalize
 from neumann.cli import extras, output, security, settings
 from neumann.config import Config, LogConfig, unknown_names
 from neumann.env.programs import Programs, admin_command
@@ -176,7 +176,7 @@ class _Settings:
 
 def _archive_command(config: Config) -> str:
     """What archives the log to the place that `[backup] protect` names."""
-    wal = f"{place(config.backup.protect, '[backup] protect')}/wal"
+    wal = f"{normalize(config.backup.protect, '[backup] protect')}/wal"
     words = admin_command("wal-push", "--begin"), shlex.quote(wal)
     return " %p ".join(text.replace("%", "%%") for text in words)
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from neumann import config
+from neumann.backends.location import normalize
 from neumann.config import Config
 from neumann.errors import BadInput, ConfigError
 
@@ -25,9 +26,9 @@ def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
         text = _read_text(given or DEFAULT_PATH)
     found = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
     if found.backup.protect:
-        from neumann.archive.sources import place
-
-        place(found.backup.protect, "[backup] protect")
+        protect = normalize(found.backup.protect, "[backup] protect")
+        repo = protect if found.backup.repo == found.backup.protect else found.backup.repo
+        found = replace(found, backup=replace(found.backup, protect=protect, repo=repo))
     return replace(found, node=replace(found.node, data_dir=os.path.abspath(found.node.data_dir)))
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from neumann.archive.destinations import directory_destination
 from neumann.archive.push import PushResult, push
+from neumann.backends.directory import DirectoryBackend
 from neumann.env.doors import Disk
 from neumann.env.files import read_file, write_new
 from neumann.format import history as history_format
@@ -56,7 +56,9 @@ def push_to(
     disk: Disk, path: str, directory: str = ARCHIVE, *, token: bytes = b"12345678", create: bool = False
 ) -> PushResult:
     """wal-push on one disk."""
-    return push(disk, path, directory_destination(disk, directory, token), create=create)
+    target = DirectoryBackend(disk, directory, token)
+    target.probe()
+    return push(disk, path, target, create=create)
 
 
 def contents(disk: Disk, directory: str = ARCHIVE) -> dict[str, bytes]:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.destinations import destination
 from neumann.archive.push import push
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
@@ -97,7 +96,7 @@ def test_a_put_whose_line_breaks_is_made_again(line: Line, node: Node[RealDisk],
     line.early = early
     for path in node.files:
         line.puts_cut = 1
-        assert push(DISK, path, destination(places, root, b"12345678")).did in ("copied", "there")
+        assert push(DISK, path, places.backend(root)).did in ("copied", "there")
         assert line.puts_cut == 0
     assert line.cuts == len(node.files)
     assert places.list(root) == sorted(Path(path).name for path in node.files)
@@ -113,5 +112,5 @@ def test_a_line_that_stays_broken_is_a_failure_and_the_same_push_again_ends_it(
     root = f"s3://{distant.BUCKET}/broken"
     line.puts_cut = 1
     with pytest.raises(Unavailable, match="the object store failed"):
-        push(DISK, node.history_path, destination(Backends(DISK), root, b"12345678"))
-    assert push(DISK, node.history_path, destination(Backends(DISK), root, b"12345678")).did == "there"
+        push(DISK, node.history_path, Backends(DISK).backend(root))
+    assert push(DISK, node.history_path, Backends(DISK).backend(root)).did == "there"

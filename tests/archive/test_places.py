@@ -21,9 +21,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.destinations import Destination, destination
 from neumann.archive.push import PushResult, push
 from neumann.archive.sources import directory, source
+from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.errors import (
@@ -52,8 +52,8 @@ class Ground:
     root: str
     put: Callable[[str, bytes], None]
 
-    def destination(self, part: str = "wal") -> Destination:
-        return destination(self.places, f"{self.root}/{part}", random.randbytes(8))
+    def destination(self, part: str = "wal") -> Backend:
+        return self.places.backend(f"{self.root}/{part}")
 
     def contents(self, part: str = "wal") -> dict[str, bytes]:
         place = f"{self.root}/{part}"
@@ -93,9 +93,7 @@ def ground(
         for name, value in request.getfixturevalue("bucket").environ.items():
             monkeypatch.setenv(name, value)
         root = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
-        objects = places.objects(root)
-        assert objects is not None
-        yield Ground(kind, places, root, lambda n, data: objects.put(f"{root}/{n}", data))
+        yield Ground(kind, places, root, places.backend(root).write)
     places.close()
 
 
@@ -162,7 +160,7 @@ def test_something_that_is_no_file_is_not_waited_for(ground: Ground, tmp_path: P
             with pytest.raises(Corrupt, match=f"{name}: is a {kind}, and no file"):
                 ground.places.open(path)
             with pytest.raises(Corrupt, match="and no file"):
-                ground.destination().head(name, 1)
+                ground.destination().open(name)
         assert ground.places.list(f"{ground.root}/wal") == sorted(kinds)
 
 
@@ -274,10 +272,10 @@ def test_two_at_once_do_no_harm(ground: Ground, tmp_path: Path) -> None:
 def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
     if ground.kind == "store":
         with pytest.raises(NotFound, match="s3://no-such-bucket does not exist"):
-            destination(ground.places, "s3://no-such-bucket/wal", b"12345678")
+            ground.places.backend("s3://no-such-bucket/wal").probe()
     else:
         with pytest.raises(NotFound, match="does not exist"):
-            ground.destination("missing")
+            ground.destination("missing").probe()
 
 
 # --- what fails ----------------------------------------------------------------------------------
@@ -293,7 +291,7 @@ def test_a_host_that_does_not_answer_has_failed_and_is_not_empty(
         with pytest.raises(Unavailable, match=r"backup could not be asked over ssh: .*Connection refused"):
             ask(f"backup:{tmp_path}")
     with pytest.raises(Unavailable):
-        destination(places, f"backup:{tmp_path}", b"12345678")
+        places.backend(f"backup:{tmp_path}").probe()
 
 
 @pytest.fixture
@@ -381,7 +379,7 @@ def test_an_old_sync(
     )
     node = make_node(DISK, str(tmp_path / "node"))
     places = Backends(DISK)
-    assert push(DISK, node.history_path, destination(places, there, b"12345678")).did == "copied"
+    assert push(DISK, node.history_path, places.backend(there)).did == "copied"
     assert set(calls.read_text().splitlines()) == {"sync "}
     said = ["backup can't say when a file is on its disk: a power loss there may lose the newest files"]
     assert [record.getMessage() for record in caplog.records] == (said if system == "Darwin" else [])
@@ -393,7 +391,7 @@ def test_a_file_system_without_hard_links_is_named(odd_host: Callable[..., str],
     node = make_node(DISK, str(tmp_path / "node"))
     places = Backends(DISK)
     with pytest.raises(RefusedByState, match="is on a file system without hard links"):
-        push(DISK, node.history_path, destination(places, there, b"12345678"))
+        push(DISK, node.history_path, places.backend(there))
     assert places.list(there) == []
     places.close()
 
@@ -424,7 +422,7 @@ def test_a_store_that_does_not_answer_has_failed_and_is_not_empty(
         with pytest.raises(Unavailable, match="the object store failed"):
             ask(f"s3://{distant.BUCKET}/wal")
     with pytest.raises(Unavailable):
-        destination(places, f"s3://{distant.BUCKET}/wal", b"12345678")
+        places.backend(f"s3://{distant.BUCKET}/wal").probe()
 
 
 def test_a_connection_that_ends_in_the_middle_of_a_file(
@@ -443,12 +441,12 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     monkeypatch.setenv("NEUMANN_SSH", str(cut))
     places = Backends(DISK)
     with pytest.raises(Corrupt, match="is not what is read back"):
-        push(DISK, node.history_path, destination(places, f"backup:{there}", b"12345678"))
+        push(DISK, node.history_path, places.backend(f"backup:{there}"))
     places.close()
     assert list(there.iterdir()) == []
     monkeypatch.setenv("NEUMANN_SSH", ssh)
     places = Backends(DISK)
-    assert push(DISK, node.history_path, destination(places, f"backup:{there}", b"12345678")).did == "copied"
+    assert push(DISK, node.history_path, places.backend(f"backup:{there}")).did == "copied"
     places.close()
 
 
@@ -477,14 +475,12 @@ def test_a_connection_that_is_lost_is_made_again(
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     (tmp_path / "file").write_bytes(b"x" * 1000)
     places = Backends(DISK)
-    files = places.host("backup:")
-    assert files is not None and files.list(f"backup:{tmp_path}") == ["file"]
-    assert files._shell is not None
-    files._shell._process.kill()
-    file = places.open(f"backup:{tmp_path}/file")
-    assert file.pread(1000, 0) == b"x" * 1000
+    files = places.backend("backup:")._host
+    assert places.open(f"backup:{tmp_path}/file").size() == 1000
+    files._readers[0]._process.kill()
+    assert places.open(f"backup:{tmp_path}/file").pread(1000, 0) == b"x" * 1000
     monkeypatch.setattr(files, "_command", ("false",))
-    files._shell._process.kill()
+    files._readers[0]._process.kill()
     with pytest.raises(Unavailable):
         places.open(f"backup:{tmp_path}/file").pread(10, 0)
     places.close()
@@ -506,12 +502,12 @@ def test_a_full_host_keeps_nothing_of_the_file(
     if not host.run(f"mount -t tmpfs -o size=64k none {small}"):
         pytest.skip("needs root, to mount a small tmpfs")
     try:
-        target = destination(places, f"backup:{small}", b"12345678")
+        target = places.backend(f"backup:{small}")
         push(DISK, node.history_path, target)
         host.run(f"head -c 100000 /dev/zero > {small}/ballast")
         with pytest.raises(DiskFull, match="make room there"):
             push(DISK, node.segments[0], target)
-        assert target.list() == sorted(["ballast", Path(node.history_path).name])
+        assert list(target.list()) == sorted(["ballast", Path(node.history_path).name])
         assert host.run(f"rm {small}/ballast")
         assert push(DISK, node.segments[0], target).did == "copied"
     finally:

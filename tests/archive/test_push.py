@@ -323,9 +323,9 @@ def test_a_push_whose_temporary_copy_was_taken_fails_cleanly() -> None:
     node = make_node(disk)
     path = node.segments[0]
     push_to(disk, node.history_path)
-    temporary = f"{path.rpartition('/')[2]}.{b'12345678'.hex()}.tmp"
+    temporary = f"{path.rpartition('/')[2]}.{b'12345678'.hex()}0.tmp"
     disk.before_link = lambda: disk.unlink(f"{ARCHIVE}/{temporary}")
-    with pytest.raises(Unavailable, match="another wal-push"):
+    with pytest.raises(Unavailable, match="another process"):
         push_to(disk, path)
     disk.before_link = lambda: push_to(disk, path, token=b"overtakes")
     assert push_to(disk, path).did == "there", "the other push has done it"

@@ -16,14 +16,10 @@ from typing import Any
 
 import pytest
 
-from neumann.archive.destinations import (
-    Destination,
-    DirectoryDestination,
-    destination,
-    directory_destination,
-)
 from neumann.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
 from neumann.archive.sources import source
+from neumann.backends.base import Backend
+from neumann.backends.directory import DirectoryBackend
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
@@ -68,7 +64,7 @@ class Receiving:
             await net.close()
 
     def target(self) -> Any:
-        return directory_destination(DISK, str(self.archive), b"12345678")
+        return DirectoryBackend(DISK, str(self.archive), b"12345678")
 
     def told(self, lag: ReceiverLag) -> None:
         self.through = lag.last_index
@@ -138,7 +134,7 @@ async def test_frames_are_there_as_they_commit_and_segments_as_they_are_sealed(t
         assert open_segment.startswith(there[part]) and len(there) == len(segments) + 2
 
 
-class SlowToClose(DirectoryDestination):
+class SlowToClose(DirectoryBackend):
     """Creates no file before `may_close` is set."""
 
     may_close = threading.Event()
@@ -271,7 +267,7 @@ async def test_to_another_host_and_to_a_store(
         async with node_at(tmp_path) as (node, receiving):
             for _ in range(2):
                 await write_rows(node, range(20))
-                target = destination(places, place, b"12345678")
+                target = places.backend(place)
                 await receive(net.call, [receiving.address], target, receiving.told, once=True)
                 assert receiving.through >= commit_of(node) - 1
                 seal(node)
@@ -322,9 +318,7 @@ async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
 def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
     other = names.segment_name(HISTORY.timeline._replace(counter=9), 1) + names.PART
     (tmp_path / other).write_bytes(b"x")
-    parts = Parts(
-        directory_destination(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
-    )
+    parts = Parts(DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base))
     parts.resume()
     assert (tmp_path / other).read_bytes() == b"x" and parts.last == HISTORY.base
 
@@ -341,9 +335,7 @@ def test_data_after_a_failed_fsync_is_written_again() -> None:
         end = frames[-1].header.end
 
     def resumed() -> Parts:
-        parts = Parts(
-            directory_destination(disk, "/archive", b"12345678"), LogDescription(HISTORY, HISTORY.base)
-        )
+        parts = Parts(DirectoryBackend(disk, "/archive", b"12345678"), LogDescription(HISTORY, HISTORY.base))
         parts.resume()
         return parts
 
@@ -372,8 +364,8 @@ def test_a_store_gets_bounded_parts() -> None:
         end = frames[-1].header.end
 
     def resumed() -> Parts:
-        target = directory_destination(disk, "/archive", b"12345678")
-        target.appends_max = 3
+        target = DirectoryBackend(disk, "/archive", b"12345678")
+        target.capabilities = target.capabilities._replace(append=False)
         parts = Parts(target, LogDescription(HISTORY, HISTORY.base))
         parts.resume()
         return parts
@@ -410,7 +402,7 @@ def test_a_store_gets_bounded_parts() -> None:
     disk.unlink(f"/archive/{second}")
     write_new(disk, f"/archive/{second}", cut)
     parts = resumed()
-    assert parts.last.index < 9 and len(parts_there()) == 2
+    assert parts.last.index < 9 and len(parts_there()) == 1
     parts.accept(frames[parts.last.index :])
     assert not check_log(Catalog(disk, "/archive"), bodies=True).wrong and not parts_there()
 
@@ -426,7 +418,7 @@ def frames_of_log(count: int) -> list[Frame]:
     return frames
 
 
-def interleave(files: Any, target: Destination, random: Random, count: int) -> None:
+def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
     """Two receivers write the same log to one place, each as fast as it likes, and are killed now and then.
     Whatever one of them has written is there from then on."""
     frames, written = frames_of_log(count), 0
@@ -457,7 +449,7 @@ def test_two_receivers_at_once_do_no_harm(seed: int) -> None:
     disk = SimDisk()
     disk.make_dirs("/archive")
     write_history(disk, "/archive", HISTORY)
-    interleave(disk, directory_destination(disk, "/archive", b"12345678"), Random(seed), 50)
+    interleave(disk, DirectoryBackend(disk, "/archive", b"12345678"), Random(seed), 50)
 
 
 def test_two_receivers_at_once_do_no_harm_in_a_store(
@@ -467,7 +459,7 @@ def test_two_receivers_at_once_do_no_harm_in_a_store(
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     places = Backends(DISK)
-    target = destination(places, f"s3://{distant.BUCKET}/{uuid.uuid4()}", b"12345678")
+    target = places.backend(f"s3://{distant.BUCKET}/{uuid.uuid4()}")
     history = history_format.encode(HISTORY)
     target.create(names.history_name(HISTORY.timeline), history)
     interleave(places, target, Random(1), 22)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.archive.sources import Source, place, source
+from neumann.archive.sources import Source, source
+from neumann.backends.location import normalize
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.recovery.path import survey
@@ -48,7 +49,8 @@ def test_options_that_name_no_source(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["ftp://host/wal", "s3://", "s3://a/wal", "S3://bucket/wal", "wal", "-x:wal"]
+    "name",
+    ["ftp://host/wal", "s3://", "s3://a/wal", "S3://bucket/wal", "wal", "-x:wal", "s3:/backups/x", "s3:x"],
 )
 def test_a_name_that_is_no_place_is_refused_in_one_line(name: str) -> None:
     with pytest.raises(BadInput) as refused:
@@ -64,4 +66,4 @@ def test_a_place_has_one_form() -> None:
         "backup:x": "backup:x",
     }
     names |= {f"s3://bucket{path}": "s3://bucket/a/b" for path in ("/a/b/", "//a/b", "/a///b//")}
-    assert {name: place(name, "--wal-dir") for name in names} == names
+    assert {name: normalize(name, "--wal-dir") for name in names} == names

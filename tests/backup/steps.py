@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from neumann.backends.s3 import ObjectFiles
+from neumann.backends.s3 import S3Backend
 from neumann.env.disk import RealDisk
 
 _ON_DISK = ("rename", "link", "unlink", "remove_tree")
-_IN_STORE = ("put_object", "delete_object", "complete_multipart_upload")
+_IN_STORE = ("put_object", "delete_object", "delete_objects", "complete_multipart_upload")
 
 
 class Killed(BaseException):
@@ -50,16 +50,16 @@ def before_step(number: int, act: Callable[[], None]) -> Iterator[list[int]]:
 
         return run
 
-    def asking(self: ObjectFiles, operation: str, *args: Any, **options: Any) -> Any:
+    def asking(self: S3Backend, operation: str, *args: Any, **options: Any) -> Any:
         if operation in _IN_STORE:
             step()
         return ask(self, operation, *args, **options)
 
-    ask = ObjectFiles._ask
+    ask = S3Backend._request
     with pytest.MonkeyPatch.context() as patch:
         for name in _ON_DISK:
             patch.setattr(RealDisk, name, stepping(getattr(RealDisk, name)))
-        patch.setattr(ObjectFiles, "_ask", asking)
+        patch.setattr(S3Backend, "_request", asking)
         yield begun
 
 

@@ -111,9 +111,9 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
 
     def run(number: int) -> int:
         place = stored()
-        store = months.repository(place).files.objects(place)
+        store = months.repository(place).backend
         for path, data in objects.items():
-            store.put(f"{place}/{path}", data)
+            store.write(path, data)
 
         def back_up() -> None:
             create.create(months.repository(place), source, T0 + HOUR)

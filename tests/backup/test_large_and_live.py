@@ -6,9 +6,8 @@ from collections import Counter
 
 import pytest
 
-from neumann.archive.destinations import destination
 from neumann.archive.push import push
-from neumann.backends.s3 import ObjectFiles
+from neumann.backends.s3 import S3Backend
 from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
@@ -75,7 +74,7 @@ def test_a_list_asks_a_store_for_no_known_segment(tmp_path, repository, monkeypa
     copy(with_segments(tmp_path, 8).repository(), repository, lambda: 0)
     from_files = list_backups(repository)
     remember_log(repository)
-    reads = count_calls(monkeypatch, ObjectFiles, "read")
+    reads = count_calls(monkeypatch, S3Backend, "_get")
     assert list_backups(repository) == from_files
     assert reads and not [name for name in reads if name.endswith(".wal")]
 
@@ -86,8 +85,8 @@ def test_a_push_does_not_list_a_store(tmp_path, repository, monkeypatch):
     months = with_segments(tmp_path, 4)
     copy(months.repository(), repository, lambda: 0)
     months.pass_days(1)
-    listings = count_calls(monkeypatch, ObjectFiles, "list")
-    target = destination(repository.files, f"{repository.location}/wal", b"x")
+    listings = count_calls(monkeypatch, S3Backend, "list")
+    target = repository.files.backend(f"{repository.location}/wal")
     assert push(RealDisk(), str(segment_files(f"{months.path}/wal")[-1]), target).did == "copied"
     assert not listings
 

@@ -92,7 +92,7 @@ def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_
         expire.expire(repository, keep, lambda at_ns=at_ns: at_ns, confirm=True)
     left = repository.backups()
     assert len(left) == 2 and check_repository(repository).wrong == []
-    if repository.is_store:
+    if not repository.backend.capabilities.hard_links:
         assert set(files.list(f"{repository.location}/tables")) == left[0].tables | left[1].tables
     assert len(files.list(f"{repository.location}/wal")) < len(files.list(f"{months.path}/wal"))
 

@@ -20,8 +20,8 @@ from typing import Any
 
 import msgpack
 
-from neumann.archive.destinations import directory_destination
 from neumann.archive.push import push
+from neumann.backends.directory import DirectoryBackend
 from neumann.env.doors import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.env.files import read_file, write_new
 from neumann.errors import Corrupt, NeumannError, StorageFailed
@@ -296,7 +296,7 @@ class SimCommands:
     def _push(self, source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
         """Does what cli/push.py does."""
         try:
-            push(*source, directory_destination(*target, self._random.randbytes(8)))
+            push(*source, DirectoryBackend(*target, self._random.randbytes(8)))
         except NeumannError as error:
             return error.exit_code, str(error)
         return 0, ""

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from neumann.backends.router import is_elsewhere
+from neumann.backends.router import Backends
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
@@ -29,6 +29,7 @@ from neumann.cli.directories import (
 )
 from neumann.cli.offline import open_newest, open_snapshot
 from neumann.cli.rows.node_rows import NodeRows, count
+from neumann.env.disk import RealDisk
 from neumann.env.streams import private_output
 from neumann.errors import BadInput
 from neumann.format.times import time_text
@@ -40,9 +41,6 @@ from neumann.recovery.targets import parse_target
 from neumann.runtime import real_env
 from neumann.transfer.export import export_rows
 from neumann.transfer.sources import Source, ViewSource
-
-_JOBS = 4
-"""How many files of a distant archive are fetched at the same time."""
 
 
 @verb("export")
@@ -151,7 +149,7 @@ def _moment(
             timeline=target.timeline,
             to=f"{scratch}/data",
             as_new_cluster=True,
-            jobs=_JOBS if is_elsewhere(repo) or is_elsewhere(wal_dir) else 1,
+            jobs=Backends(RealDisk()).parallel_reads(repo, wal_dir),
         )
         cut = asyncio.run(_restore(call, request))
         yield ViewSource(open_newest(request.to)[1], cut.history, max(cut.time_ns, moment.time_ns))

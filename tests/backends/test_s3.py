@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backends import s3 as objects
-from neumann.backends.s3 import ObjectFiles
+from neumann.backends.s3 import S3Backend
 from neumann.errors import ConfigError
 from tests import distant
 
@@ -85,10 +85,10 @@ def front(bucket: distant.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fr
 
 def test_each_put_has_a_checksum(front: Front) -> None:
     """A bucket with Object Lock refuses a put without one."""
-    files = ObjectFiles()
-    files.put(f"{THERE}/locked", b"data")
-    files.replace(f"{THERE}/locked", b"more", files.get(f"{THERE}/locked").tag)
-    assert files.get(f"{THERE}/locked").data == b"more"
+    files = S3Backend(THERE)
+    files.write("locked", b"data")
+    files.replace("locked", b"more", files.read("locked"))
+    assert files.read("locked").data == b"more"
     sums = [base64.b64encode(hashlib.md5(data).digest()).decode() for data in (b"data", b"more")]
     assert [put["content-md5"] for put in front.puts] == sums
 
@@ -96,16 +96,16 @@ def test_each_put_has_a_checksum(front: Front) -> None:
 def test_a_store_without_conditional_puts(front: Front, caplog: pytest.LogCaptureFixture) -> None:
     """It answers 501. The object is looked at before the put, and that is said once."""
     front.refuses = {"if-none-match", "if-match"}
-    files, path = ObjectFiles(), f"{THERE}/plain"
+    files, path = S3Backend(THERE), "plain"
     with caplog.at_level(logging.WARNING):
         files.create(path, b"one")
         with pytest.raises(FileExistsError):
             files.create(path, b"two")
-        tag = files.get(path).tag
+        tag = files.read(path)
         files.replace(path, b"three", tag)
         with pytest.raises(FileExistsError):
             files.replace(path, b"four", tag)
-    assert files.get(path).data == b"three"
+    assert files.read(path).data == b"three"
     assert [record.getMessage() for record in caplog.records] == [
         "s3://backups has no conditional puts: let only one program write there"
     ]
@@ -122,13 +122,13 @@ def test_the_files_of_the_aws_command(front: Front, tmp_path: Path, monkeypatch:
     )
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("AWS_PROFILE", "backup")
-    ObjectFiles().put(f"{THERE}/profile", b"")
+    S3Backend(THERE).write("profile", b"")
     assert "Credential=k/" in front.puts[0]["authorization"]
     assert "/eu-north-1/s3/" in front.puts[0]["authorization"]
     monkeypatch.setenv("AWS_REGION", "eu-west-1")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"http://127.0.0.1:{front.server_port}")
-    ObjectFiles().put(f"{THERE}/profile", b"")
+    S3Backend(THERE).write("profile", b"")
     assert "/eu-west-1/s3/" in front.puts[1]["authorization"]
 
 
@@ -149,4 +149,4 @@ def test_settings_that_are_wrong_are_named_before_anything_is_asked(
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError, match=said):
-        ObjectFiles()
+        S3Backend(THERE).probe()

@@ -1,0 +1,263 @@
+"""A directory as a backend, on this machine or (with ssh.py) on another.
+
+An object is written under a temporary name, synced and read back. Then a hard link gives it its name, because
+a link never replaces another file, and the directory is synced. The next write of the same name removes the
+temporary files of killed writers; a writer that is still running then fails, and tries again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import posixpath
+from collections.abc import Callable, Iterable
+
+from neumann.backends.base import (
+    Backend,
+    Capabilities,
+    Entry,
+    Stored,
+    concurrent_writer,
+    read_back_failed,
+    taken,
+)
+from neumann.env.doors import FileStat, ReadableFile, WritableFiles
+from neumann.env.files import read_file, write_new
+from neumann.errors import BadInput, NotFound, RefusedByState, Unavailable
+from neumann.format.names import TEMPORARY
+
+_NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS})
+"""What link(2) returns on FAT, exFAT and some network file systems."""
+_WRITE_TRIES = 20
+
+
+class DirectoryBackend(Backend):
+    """See the module. `token` makes temporary names unique; a simulation passes a seeded one."""
+
+    capabilities = Capabilities(append=True, hard_links=True, directories=True, parallel_reads=1)
+    append_interval_s = 0.0
+
+    def __init__(self, files: WritableFiles, location: str, token: bytes = b"") -> None:
+        super().__init__(location)
+        self._files = files
+        self._token = (token or os.urandom(8)).hex()
+        self._serials = itertools.count()
+        self._leftovers: dict[str, set[str]] = {}
+        """The temporary files in each directory at its last listing: an archive may have 100,000 files."""
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def probe(self, *, repair: bool = False) -> None:
+        if not self.exists(""):
+            raise NotFound(f"{self.location} does not exist", remedy="check the path, and that it is mounted")
+        if (kind := self.stat("").kind) != "directory":
+            raise BadInput(f"{self.location} is a {kind}", remedy="name a directory")
+
+    def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
+        path, found = self.path(key), dict[str, Entry]()
+        for name in self._names(path):
+            if name > after and len(found) != limit:
+                try:
+                    found[name] = as_entry(self._files.stat(f"{path}/{name}"))
+                except FileNotFoundError:  # deleted meanwhile, or a dangling link
+                    if self._files.exists(f"{path}/{name}"):
+                        found[name] = Entry(0, "link")
+        return found
+
+    def stat(self, key: str) -> Entry:
+        return as_entry(self._files.stat(self.path(key)))
+
+    def exists(self, key: str) -> bool:
+        return self._files.exists(self.path(key))
+
+    def read(self, key: str) -> Stored | None:
+        try:
+            return Stored(read_file(self._files, self.path(key)))
+        except FileNotFoundError:
+            return None
+
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        with contextlib.closing(self._files.open(self.path(key))) as file:
+            return file.pread(length, offset)
+
+    def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        return self._files.open(self.path(key))
+
+    def read_link(self, key: str) -> str:
+        return self._files.read_link(self.path(key))
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    def create(self, key: str, data: bytes) -> None:
+        path, temporary = self.path(key), self._stage(key, data)
+        try:
+            self._files.link(temporary, path)
+        except FileNotFoundError as error:  # another writer has removed the temporary file
+            raise (taken(path) if self._files.exists(path) else concurrent_writer(path)) from error
+        except OSError as error:
+            if error.errno not in _NO_LINKS:
+                raise
+            raise RefusedByState(
+                f"{self.location} is on a file system without hard links, where a new file could replace "
+                "an existing one",
+                remedy="use another file system, such as ext4, XFS or NFS",
+            ) from error
+        finally:
+            self._unlink(temporary)
+        self._files.sync_dir(posixpath.dirname(path))
+
+    def write(self, key: str, data: bytes) -> None:
+        for tries_left in reversed(range(_WRITE_TRIES)):
+            try:
+                return self.replace(key, data, Stored(b""))
+            except Unavailable as error:
+                if not tries_left or not isinstance(error.__cause__, FileNotFoundError):
+                    raise
+
+    def replace(self, key: str, data: bytes, old: Stored) -> None:
+        path, temporary = self.path(key), self._stage(key, data)
+        try:
+            self._files.rename(temporary, path)
+        except FileNotFoundError as error:
+            raise concurrent_writer(path) from error
+        except BaseException:
+            self._leftovers.pop(posixpath.dirname(path), None)  # the next write lists it again
+            raise
+        self._files.sync_dir(posixpath.dirname(path))
+
+    def append(self, key: str, data: bytes, offset: int) -> None:
+        path = self.path(key)
+        if not offset:
+            self._make_parent(key)
+        try:
+            with contextlib.closing(self._files.open(path, write=True, create=not offset)) as file:
+                if file.size() != offset:
+                    raise concurrent_writer(path)
+                file.pwrite(data, offset)
+                file.sync()
+        except (FileExistsError, FileNotFoundError) as error:
+            raise concurrent_writer(path) from error
+        if not offset:
+            self._files.sync_dir(posixpath.dirname(path))
+
+    def upload(self, key: str) -> _Upload:
+        self._make_parent(key)
+        return _Upload(self._files, self._temporary(key), self.path(key))
+
+    def link(self, source: str, key: str) -> None:
+        self._make_parent(key)
+        self._files.link(self.path(source), self.path(key))
+
+    def sync(self, key: str) -> bool:
+        with contextlib.closing(self._files.open(self.path(key))) as file:
+            try:
+                file.sync()
+            except OSError:
+                return False
+        self._remove_leftovers(key)
+        self._files.sync_dir(posixpath.dirname(self.path(key)))
+        return True
+
+    def remove(self, key: str) -> None:
+        self._remove_leftovers(key)
+        self._unlink(self.path(key))
+
+    def make_directory(self, key: str = "") -> None:
+        if key:
+            self.probe()
+        self._files.make_dirs(self.path(key))
+
+    def remove_directory(self, key: str) -> None:
+        if not self._files.list(self.path(key)):
+            self._files.remove_tree(self.path(key))
+            self._leftovers.pop(self.path(key), None)
+
+    def _make_parent(self, key: str) -> None:
+        parent = posixpath.dirname(key)
+        if not self.exists(parent):
+            self.probe()
+            self._files.make_dirs(self.path(parent))
+
+    def _temporary(self, key: str) -> str:
+        return f"{self.path(key)}.{self._token}{next(self._serials):x}{TEMPORARY}"
+
+    def _stage(self, key: str, data: bytes) -> str:
+        """Write the data under a temporary name, sync it and read it back."""
+        self._make_parent(key)
+        self._remove_leftovers(key)
+        temporary = self._temporary(key)
+        try:
+            write_new(self._files, temporary, data)
+            if read_file(self._files, temporary) != data:
+                raise read_back_failed(self.path(key))
+        except FileNotFoundError as error:  # another writer took it for a leftover
+            raise concurrent_writer(self.path(key)) from error
+        except BaseException:
+            with contextlib.suppress(OSError, Unavailable):  # else the next write of this key removes it
+                self._unlink(temporary)
+            raise
+        return temporary
+
+    def _names(self, directory: str) -> Iterable[str]:
+        names = self._files.list(directory)
+        self._note_leftovers(directory, names)
+        return names
+
+    def _note_leftovers(self, directory: str, names: Iterable[str]) -> None:
+        self._leftovers[directory] = {name for name in names if name.endswith(TEMPORARY)}
+
+    def _remove_leftovers(self, key: str) -> None:
+        directory, name = posixpath.split(self.path(key))
+        if directory not in self._leftovers:
+            self._names(directory)
+        for other in sorted(self._leftovers.get(directory, ())):
+            if other.removesuffix(TEMPORARY).rpartition(".")[0] == name:
+                self._unlink(f"{directory}/{other}")
+
+    def _unlink(self, path: str) -> None:
+        directory, name = posixpath.split(path)
+        try:
+            self._files.unlink(path)
+        except FileNotFoundError:
+            pass
+        except BaseException:
+            self._leftovers.pop(directory, None)  # the next write lists it again
+            raise
+        self._leftovers.get(directory, set()).discard(name)
+
+
+class _Upload:
+    """A temporary file that is renamed at the end."""
+
+    def __init__(self, files: WritableFiles, temporary: str, path: str) -> None:
+        self._files = files
+        self._temporary = temporary
+        self._path = path
+        self._file = files.open(temporary, write=True, create=True)
+        self._opened = contextlib.ExitStack()
+        self._opened.callback(self._file.close)
+        self._end = 0
+
+    def write(self, data: bytes) -> None:
+        self._file.pwrite(data, self._end)
+        self._end += len(data)
+
+    def commit(self, verify: Callable[[ReadableFile], None]) -> None:
+        with self._opened:
+            self._file.sync()
+        verify(self._files.open(self._temporary))
+        self._files.rename(self._temporary, self._path)
+        self._files.sync_dir(posixpath.dirname(self._path))
+
+    def abort(self) -> None:
+        self._opened.close()
+        with contextlib.suppress(FileNotFoundError):
+            self._files.unlink(self._temporary)
+
+
+def as_entry(found: FileStat) -> Entry:
+    """The entry for the result of a stat call."""
+    version = f"{found.inode}-{found.modified_ns}" if found.modified_ns else ""
+    return Entry(found.size_bytes, found.kind, version=version, links=found.links)

@@ -1,0 +1,79 @@
+"""Parses and normalizes locations: `/directory`, `host:path` and `s3://bucket/prefix`."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from typing import NamedTuple
+
+from neumann.errors import BadInput
+
+SCHEMES = {"s3": "neumann.backends.s3"}
+"""The module for each `scheme://bucket/prefix`. It defines `connect(root) -> Backend`."""
+
+_URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)(.*)", re.DOTALL)
+_BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_HOST_PATH = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.@-]*):(.*)", re.DOTALL)
+_MISTYPED_URLS = frozenset({*SCHEMES, "s3a", "file", "http", "https"})
+_FORMS = "name a directory, host:path or s3://bucket/prefix"
+
+
+class Location(NamedTuple):
+    """`root` is `/`, `host:` or `s3://bucket`, and `key` the rest. `module` implements the backend; it is ""
+    for this machine."""
+
+    module: str
+    root: str
+    key: str
+
+    def __str__(self) -> str:
+        return join(self.root, self.key)
+
+
+def parse(text: str, what: str = "the location") -> Location:
+    """BadInput unless `text` is an absolute location. Does not check that it exists."""
+    if text.startswith("/"):
+        return Location("", "/", posixpath.normpath(text).lstrip("/"))
+    if url := _URL.fullmatch(text):
+        scheme, bucket, key = url.groups()
+        if scheme not in SCHEMES or not _BUCKET.fullmatch(bucket):
+            problem = (
+                "has no valid bucket name" if scheme in SCHEMES else f"has an unknown scheme {scheme}://"
+            )
+            raise BadInput(f"{what} {text!r} {problem}", remedy=_FORMS)
+        return Location(SCHEMES[scheme], f"{scheme}://{bucket}", re.sub("/+", "/", key).strip("/"))
+    if remote := _HOST_PATH.fullmatch(text):
+        host, path = remote.groups()
+        if host.lower() in _MISTYPED_URLS:
+            remedy = f"{_FORMS}; for an ssh host of that name, write USER@{host}:PATH"
+            raise BadInput(f"{what} {text!r} looks like a mistyped URL", remedy=remedy)
+        if path.startswith("~") and not path.startswith("~/"):
+            raise BadInput(f"{text}: only ~/ is supported on another host", remedy="write the whole path")
+        return Location("neumann.backends.ssh", f"{host}:", posixpath.normpath(path.removeprefix("~/")))
+    raise BadInput(f"{what} {text!r} is not an absolute path", remedy=_FORMS)
+
+
+def normalize(text: str, what: str = "the location") -> str:
+    """The one spelling of an absolute location."""
+    return str(parse(text, what))
+
+
+def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
+    """Like `normalize`, for user input: a relative path starts at the working directory, and `~` at home."""
+    text = os.fspath(given)
+    if not text:
+        raise BadInput(f"{what} is empty", remedy=_FORMS)
+    host, colon, _ = text.partition(":")
+    if not colon or "/" in host:
+        text = os.path.expanduser(text)
+        if text.startswith("~"):
+            raise BadInput(f"{given}: there is no such home directory", remedy="write the whole path")
+        text = os.path.abspath(text)
+    return normalize(text, what)
+
+
+def join(location: str, key: str) -> str:
+    """The full name of a key below a location."""
+    is_root = location.endswith("/") or location.partition(":")[1:] == (":", "")
+    return location + key if is_root or not key else f"{location}/{key}"

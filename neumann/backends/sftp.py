@@ -1,0 +1,104 @@
+"""The read requests of SFTP version 3 (draft-ietf-secsh-filexfer-02), over the pipes of an ssh process.
+
+Paths are `host:path`. A lost connection raises EOFError.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import struct
+from typing import IO
+
+from neumann.env.doors import KINDS, FileStat
+from neumann.env.files import no_file
+
+SERVERS = (
+    "/usr/lib/openssh/sftp-server",
+    "/usr/libexec/openssh/sftp-server",
+    "/usr/libexec/sftp-server",
+    "/usr/libexec/ssh/sftp-server",
+    "/usr/lib/ssh/sftp-server",
+)
+"""Where systems install the server. The shell starts it, so sshd need not have the subsystem enabled."""
+
+_INIT, _OPEN, _CLOSE, _READ, _LSTAT, _STAT, _STATUS = 1, 3, 4, 5, 7, 17, 101
+_OK, _END_OF_FILE = 0, 1
+_ERRORS = {2: errno.ENOENT, 3: errno.EACCES}
+_FOR_READING = struct.pack(">II", 1, 0)
+_ATTRIBUTES = struct.Struct(">IQIII")
+"""Flags, size, user, group and mode. OpenSSH always sends all of them."""
+_READ_BYTES = 32 * 1024
+"""The largest read that every server must support."""
+_WINDOW = 256
+"""Reads in flight. Their requests must fit into a pipe, or both sides would wait."""
+
+
+class Sftp:
+    """One session. Only one thread may use it at a time."""
+
+    def __init__(self, requests: IO[bytes], responses: IO[bytes]) -> None:
+        self._requests = requests
+        self._responses = responses
+        self._exchange([(_INIT, b"")], first_id=3)  # the version takes the position of the id
+
+    def stat(self, path: str, *, follow: bool = True) -> FileStat:
+        """The size and kind of a file."""
+        (attributes,) = self._call(path, [(_STAT if follow else _LSTAT, _name(path))])
+        _, size, _, _, mode = _ATTRIBUTES.unpack_from(attributes)
+        return FileStat(size, 1, 0, KINDS[stat.filemode(mode)[0]], 0)
+
+    def read(self, path: str, offset: int, length: int) -> bytes:
+        """Up to `length` bytes; fewer only at the end."""
+        found = self.stat(path)
+        if found.kind != "file":  # opening a FIFO would block the server
+            raise no_file(path, found.kind)
+        (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_READING)])
+        end, data = min(offset + length, found.size_bytes), bytearray()
+        try:
+            while offsets := range(offset + len(data), end, _READ_BYTES)[:_WINDOW]:
+                ranges = (struct.pack(">QI", at, min(_READ_BYTES, end - at)) for at in offsets)
+                for response in self._call(path, [(_READ, handle + one) for one in ranges]):
+                    if not response:  # the file was truncated meanwhile
+                        return bytes(data)
+                    data += response[4:]
+                    if len(response) - 4 < _READ_BYTES:  # a short read: request the rest again
+                        break
+            return bytes(data)
+        finally:
+            self._exchange([(_CLOSE, handle)])
+
+    def _call(self, path: str, requests: list[tuple[int, bytes]]) -> list[bytes]:
+        """The body of each response; empty at the end of a file."""
+        bodies = []
+        for kind, body in self._exchange(requests):
+            if kind == _STATUS and (code := int.from_bytes(body[:4])) not in (_OK, _END_OF_FILE):
+                number = _ERRORS.get(code, errno.EIO)
+                raise OSError(number, os.strerror(number), path)
+            bodies.append(b"" if kind == _STATUS else body)
+        return bodies
+
+    def _exchange(self, requests: list[tuple[int, bytes]], first_id: int = 0) -> list[tuple[int, bytes]]:
+        try:
+            for number, (kind, body) in enumerate(requests, first_id):
+                self._requests.write(struct.pack(">IBI", 5 + len(body), kind, number) + body)
+            self._requests.flush()
+        except OSError as error:
+            raise EOFError from error
+        responses = {}
+        for _ in requests:
+            size, kind, number = struct.unpack(">IBI", self._receive(9))
+            responses[number] = kind, self._receive(size - 5)
+        return [responses[number] for number in sorted(responses)]
+
+    def _receive(self, size: int) -> bytes:
+        data = self._responses.read(size)
+        if len(data) < size:
+            raise EOFError
+        return data
+
+
+def _name(path: str) -> bytes:
+    name = os.fsencode(path.partition(":")[2] or ".")
+    return struct.pack(">I", len(name)) + name

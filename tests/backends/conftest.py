@@ -1,0 +1,36 @@
+"""An empty backend of each kind."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+
+import pytest
+
+from neumann.backends.router import Backends
+from neumann.env.disk import RealDisk
+from tests import distant
+from tests.backends.memory import FILE_SYSTEM, MemoryBackend
+
+KINDS = ["directory", "ssh", "s3", "memory", "memory with links"]
+
+
+@pytest.fixture
+def backends():
+    with contextlib.closing(Backends(RealDisk())) as made:
+        yield made
+
+
+@pytest.fixture(params=KINDS)
+def backend(request, backends, tmp_path, monkeypatch):
+    kind, location = request.param, str(tmp_path / "repo")
+    (tmp_path / "repo").mkdir()
+    if kind in ("ssh", "s3"):
+        for name, value in request.getfixturevalue("host" if kind == "ssh" else "bucket").environ.items():
+            monkeypatch.setenv(name, value)
+        location = f"{distant.ALIAS}:{location}" if kind == "ssh" else f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+    elif kind == "memory":
+        backends.mount(MemoryBackend(location))
+    elif kind == "memory with links":
+        backends.mount(MemoryBackend(location, capabilities=FILE_SYSTEM))
+    return backends.repository(location)

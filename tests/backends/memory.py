@@ -1,0 +1,263 @@
+"""A complete backend in memory that injects faults. It passes the same contract tests as the real ones.
+
+It has no clock and no randomness of its own and never sleeps, so a simulation stays deterministic: `Storage`
+takes a seeded generator, and `on_request` can advance a virtual clock. Mount it with `Backends.mount`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fnmatch
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Literal, TypeVar
+
+from neumann.backends.base import (
+    DIRECTORY,
+    Backend,
+    Capabilities,
+    Entry,
+    Stored,
+    concurrent_writer,
+    missing,
+    taken,
+)
+from neumann.env.doors import ReadableFile
+from neumann.errors import AccessDenied, Corrupt, NotFound, Unavailable
+from neumann.format.checksum import crc32c
+
+OBJECT_STORE = Capabilities(parallel_reads=1)
+"""With one reader, no threads are started."""
+FILE_SYSTEM = Capabilities(append=True, hard_links=True, directories=True, parallel_reads=1)
+
+Operation = Literal["list", "get", "put", "delete"]
+Fault = Literal["error", "lost response", "timeout"]
+"""error: the request has no effect. lost response: it has, and fails all the same. timeout: it fails, and a
+write takes effect later, when `Storage.deliver_late` is called."""
+FAULTS: tuple[Fault, ...] = ("error", "lost response", "timeout")
+T = TypeVar("T")
+
+
+@dataclass
+class Storage:
+    """The objects by key, and the faults. Change any field to act from outside.
+
+    `is_down` is an outage. `is_mounted` False makes the location itself disappear. With `random`, each
+    request fails with the probability `fault_rate`. `on_request` is called before each request.
+    """
+
+    objects: dict[str, bytes] = field(default_factory=dict)
+    is_down: bool = False
+    is_mounted: bool = True
+    denied: set[Operation] = field(default_factory=set)
+    unreadable: set[str] = field(default_factory=set)
+    cold: set[str] = field(default_factory=set)
+    random: Random | None = None
+    fault_rate: float = 0.0
+    on_request: Callable[[Operation, str], None] | None = None
+    requests: Counter[Operation] = field(default_factory=Counter)
+    reads: Counter[str] = field(default_factory=Counter)
+    late: list[Callable[[], object]] = field(default_factory=list)
+    _planned: list[tuple[Operation, str, Fault]] = field(default_factory=list)
+    _lock: threading.RLock = field(default_factory=threading.RLock)
+
+    def fail(self, operation: Operation, keys: str = "*", fault: Fault = "error", times: int = 1) -> None:
+        """Let the next requests of this kind fail whose key matches the glob pattern."""
+        self._planned += [(operation, keys, fault)] * times
+
+    def corrupt(self, key: str, offset: int = -1) -> None:
+        """Flip one bit of an object."""
+        data = bytearray(self.objects[key])
+        data[offset] ^= 1
+        self.objects[key] = bytes(data)
+
+    def deliver_late(self) -> None:
+        """Let the writes that timed out take effect, as far as their conditions still hold."""
+        with self._lock:
+            while self.late:
+                with contextlib.suppress(OSError, Unavailable):
+                    self.late.pop(0)()
+
+    def request(self, operation: Operation, key: str, effect: Callable[[], T]) -> T:
+        """Count one request, and carry it out or fail."""
+        if self.on_request is not None:
+            self.on_request(operation, key)
+        with self._lock:
+            self.requests[operation] += 1
+            if operation in self.denied:
+                raise AccessDenied(f"{key}: {operation} is denied", detail={"permission": operation})
+            fault = "error" if self.is_down else self._next_fault(operation, key)
+            if fault is None:
+                return effect()
+            if fault == "timeout" and operation in ("put", "delete"):
+                self.late.append(effect)
+            if fault == "lost response":
+                with contextlib.suppress(OSError):
+                    effect()
+            raise Unavailable(f"{operation} {key}: injected fault: {fault}", remedy="try again")
+
+    def _next_fault(self, operation: Operation, key: str) -> Fault | None:
+        for planned in self._planned:
+            if planned[0] == operation and fnmatch.fnmatchcase(key, planned[1]):
+                self._planned.remove(planned)
+                return planned[2]
+        if self.random is not None and self.random.random() < self.fault_rate:
+            return self.random.choice(FAULTS)
+        return None
+
+
+class MemoryBackend(Backend):
+    """Several instances may share one `storage`, as several nodes share a bucket."""
+
+    def __init__(
+        self,
+        location: str = "s3://memory/repo",
+        storage: Storage | None = None,
+        capabilities: Capabilities = OBJECT_STORE,
+    ) -> None:
+        super().__init__(location)
+        self.storage = storage or Storage()
+        self.capabilities = capabilities
+        self.append_interval_s = 0.0 if capabilities.append else Backend.append_interval_s
+        self._root = location
+
+    def probe(self, *, repair: bool = False) -> None:
+        self.storage.request("list", self._key(""), self._writable)
+
+    def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
+        prefix = f"{self._key(key)}/".lstrip("/")
+
+        def names() -> dict[str, Entry]:
+            found = {}
+            for full in self._visible():
+                name, slash, _ = full[len(prefix) :].partition("/")
+                if full.startswith(prefix) and name > after:
+                    found[name] = DIRECTORY if slash else self._entry(full)
+            return {name: found[name] for name in sorted(found)[:limit]}
+
+        return self.storage.request("list", prefix, names)
+
+    def stat(self, key: str) -> Entry:
+        full = self._key(key)
+
+        def entry() -> Entry:
+            if full in self._visible():
+                return self._entry(full)
+            if any(one.startswith(f"{full}/") for one in self._visible()):
+                return DIRECTORY
+            if not full and self.storage.is_mounted:
+                return DIRECTORY
+            raise missing(self.path(key))
+
+        return self.storage.request("get", full, entry)
+
+    def read(self, key: str) -> Stored | None:
+        try:
+            data = self._get(key)
+        except FileNotFoundError:
+            return None
+        return Stored(data, _tag(data))
+
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        return self._get(key)[offset : offset + length]
+
+    def create(self, key: str, data: bytes) -> None:
+        self._put(key, lambda held: data if held is None else taken(self.path(key)))
+
+    def write(self, key: str, data: bytes) -> None:
+        self._put(key, lambda held: data)
+
+    def replace(self, key: str, data: bytes, old: Stored) -> None:
+        error = taken(self.path(key))
+        self._put(key, lambda held: data if held is not None and _tag(held) == old.tag else error)
+
+    def append(self, key: str, data: bytes, offset: int) -> None:
+        assert self.capabilities.append or not offset
+        size, error = offset or None, concurrent_writer(self.path(key))
+        self._put(key, lambda held: (held or b"") + data if (held and len(held)) == size else error)
+
+    def upload(self, key: str) -> _Upload:
+        return _Upload(self, key)
+
+    def link(self, source: str, key: str) -> None:
+        assert self.capabilities.hard_links
+        self.create(key, self._get(source))
+
+    def remove(self, key: str) -> None:
+        self.remove_all([key])
+
+    def remove_all(self, keys: Iterable[str]) -> None:
+        if doomed := [self._key(key) for key in keys]:
+            self.storage.request("delete", doomed[0], lambda: [self._visible().pop(k, None) for k in doomed])
+
+    def _key(self, key: str) -> str:
+        return self.path(key)[len(self._root) + 1 :]
+
+    def _visible(self) -> dict[str, bytes]:
+        return self.storage.objects if self.storage.is_mounted else {}
+
+    def _writable(self) -> dict[str, bytes]:
+        if not self.storage.is_mounted:
+            raise NotFound(f"{self._root} does not exist")
+        return self.storage.objects
+
+    def _entry(self, full: str) -> Entry:
+        data = self.storage.objects[full]
+        return Entry(len(data), "file", full in self.storage.cold, _tag(data))
+
+    def _get(self, key: str) -> bytes:
+        full = self._key(key)
+
+        def content() -> bytes:
+            self.storage.reads[full] += 1
+            if full not in self._visible():
+                raise missing(self.path(key))
+            if full in self.storage.cold:
+                raise self.cold_error([key])
+            if full in self.storage.unreadable:
+                raise OSError(errno.EIO, "Input/output error", self.path(key))
+            return self.storage.objects[full]
+
+        return self.storage.request("get", full, content)
+
+    def _put(self, key: str, change: Callable[[bytes | None], bytes | Exception]) -> None:
+        full = self._key(key)
+
+        def put() -> None:
+            result = change(self._writable().get(full))
+            if isinstance(result, Exception):
+                raise result
+            self.storage.objects[full] = bytes(result)
+            self.storage.unreadable.discard(full)
+            self.storage.cold.discard(full)
+
+        self.storage.request("put", full, put)
+
+
+class _Upload:
+    def __init__(self, backend: MemoryBackend, key: str) -> None:
+        self._backend = backend
+        self._key = key
+        self._held = bytearray()
+
+    def write(self, data: bytes) -> None:
+        self._held += data
+
+    def commit(self, verify: Callable[[ReadableFile], None]) -> None:
+        self._backend.write(self._key, bytes(self._held))
+        try:
+            verify(self._backend.open(self._key))
+        except Corrupt:
+            self._backend.remove(self._key)
+            raise
+
+    def abort(self) -> None:
+        self._held.clear()
+
+
+def _tag(data: bytes) -> str:
+    return f"{len(data)}-{crc32c(data):08x}"

@@ -1,0 +1,129 @@
+"""The rules of neumann/backends/base.py, for every implementation."""
+
+from __future__ import annotations
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from neumann.env.files import read_file
+from neumann.errors import Corrupt, Unavailable
+
+
+def test_objects_are_read_whole_and_in_ranges(backend, backends):
+    data = random.Random(1).randbytes(300_000)
+    objects = {"wal/a file": b"x", "wal/empty": b"", 'wal/it\'s "$q" é+%20': b"\n" * 100, "tables/big": data}
+    for key, content in objects.items():
+        backend.create(key, content)
+    assert {key: backend.read(key).data for key in objects} == objects
+    assert {key: read_file(backends, backend.path(key)) for key in objects} == objects
+    for offset, length in [(0, 10), (65_530, 12), (10, 200_000), (299_999, 9), (300_000, 1), (5, 0)]:
+        assert backend.read_range("tables/big", offset, length) == data[offset : offset + length]
+    assert backend.read_range("wal/empty", 0, 64) == b""
+    assert backend.stat("tables/big").size == len(data) and backend.stat("tables").kind == "directory"
+
+
+def test_a_listing_is_sorted_and_has_sizes(backend):
+    for key in ("tables/c", "tables/a", "tables/b", "tables/d/below", "other"):
+        backend.write(key, key.encode())
+    found = backend.list("tables")
+    assert list(found) == ["a", "b", "c", "d"] == list(backend.at("tables").list())
+    assert (found["a"].size, found["a"].kind, found["a"].is_cold) == (8, "file", False)
+    assert found["d"].kind == "directory"
+    assert list(backend.list("tables", after="a")) == ["b", "c", "d"]
+    assert list(backend.list("tables", after="a", limit=1)) == ["b"]
+    assert backend.list("tables", after="d") == {}
+
+
+def test_a_missing_object_is_not_an_error_of_another_kind(backend):
+    backend.write("wal/file", b"1")
+    for key in ("wal/nothing", "nothing/below", "wal/fil"):
+        assert backend.read(key) is None and not backend.exists(key) and backend.list(key) == {}
+        for ask in (backend.stat, backend.open, lambda key: backend.read_range(key, 0, 1)):
+            with pytest.raises(FileNotFoundError):
+                ask(key)
+        backend.remove(key)
+    backend.probe()
+
+
+def test_create_never_replaces(backend):
+    backend.create("wal/a", b"first")
+    with pytest.raises(FileExistsError):
+        backend.create("wal/a", b"second")
+    assert backend.read("wal/a").data == b"first" and list(backend.list("wal")) == ["a"]
+    assert backend.sync("wal/a")
+
+
+def test_write_and_replace_are_seen_at_once(backend):
+    backend.write("records/a", b"long content")
+    backend.list("records")
+    backend.replace("records/a", b"short", backend.read("records/a"))
+    assert backend.read("records/a").data == b"short"
+    backend.write("records/a", b"a much longer content")
+    assert backend.read("records/a").data == b"a much longer content"
+
+
+def test_append_detects_a_second_writer(backend):
+    backend.append("wal/part", b"12", 0)
+    with pytest.raises(Unavailable):
+        backend.append("wal/part", b"ab", 0)
+    if backend.capabilities.append:
+        backend.append("wal/part", b"34", 2)
+        for stale in (2, 9):
+            with pytest.raises(Unavailable):
+                backend.append("wal/part", b"ab", stale)
+    assert backend.read("wal/part").data == (b"1234" if backend.capabilities.append else b"12")
+
+
+def test_an_upload_is_invisible_until_it_is_committed(backend):
+    pieces = [random.Random(size).randbytes(size) for size in (1, 70_000, 65_535, 0, 65_536)]
+    upload, verified = backend.upload("tables/t"), []
+    for piece in pieces:
+        upload.write(piece)
+    assert not backend.exists("tables/t")
+    upload.commit(lambda file: verified.append(file.pread(file.size(), 0)) or file.close())
+    assert verified == [b"".join(pieces)] == [backend.read("tables/t").data]
+
+
+def test_an_upload_that_fails_its_verification_leaves_nothing(backend):
+    def reject(file):
+        file.close()
+        raise Corrupt("rejected")
+
+    upload = backend.upload("tables/t")
+    upload.write(b"data")
+    with pytest.raises(Corrupt):
+        upload.commit(reject)
+    upload.abort()
+    assert backend.list("tables") == {}
+
+
+def test_deleting(backend):
+    table = f"{'0' * 64}.table"
+    keys = [f"snapshots/1-1/{name}" for name in ("a", "b", table)]
+    for key in keys:
+        backend.write(key, b"data")
+    if backend.capabilities.hard_links:
+        backend.link(keys[2], f"snapshots/2-1/{table}")
+        with pytest.raises(FileExistsError):
+            backend.link(keys[2], f"snapshots/2-1/{table}")
+    backend.remove(keys[0])
+    backend.remove_directory("snapshots/1-1")
+    assert len(backend.list("snapshots/1-1")) == 2
+    backend.remove_all(keys)
+    backend.remove_directory("snapshots/1-1")
+    assert not backend.exists("snapshots/1-1")
+    assert not backend.capabilities.hard_links or backend.read(f"snapshots/2-1/{table}").data == b"data"
+
+
+def test_sixteen_threads_share_one_backend(backend):
+    objects = {f"wal/{number}": random.Random(number).randbytes(40_000) for number in range(4)}
+    with ThreadPoolExecutor(16) as threads:
+        list(threads.map(backend.create, objects, objects.values()))
+        assert [found.data for found in threads.map(backend.read, [*objects] * 8)] == [*objects.values()] * 8
+
+
+def test_the_access_check_leaves_nothing(backend):
+    backend.check_access()
+    assert backend.list("records") == {}
