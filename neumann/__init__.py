@@ -11,14 +11,18 @@ Both give the same `Store`; errors are the classes of neumann.errors.
 from __future__ import annotations
 
 import importlib
-import posixpath
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from neumann.client import Change, Check, Client, Delete, Extend, Put, Row, Store
     from neumann.embedded import EmbeddedStore
+    from neumann.env.local import StrPath
     from neumann.errors import NeumannError
     from neumann.query.statement import QueryResult
+    from neumann.shared.store import SharedStore
 
 __version__ = "0.1.0"
 
@@ -33,6 +37,7 @@ __all__ = [
     "Put",
     "QueryResult",
     "Row",
+    "SharedStore",
     "Store",
     "__version__",
     "connect",
@@ -46,6 +51,7 @@ _HOMES = {
     "EmbeddedStore": "neumann.embedded",
     "NeumannError": "neumann.errors",
     "QueryResult": "neumann.query.statement",
+    "SharedStore": "neumann.shared.store",
 }
 """Name -> module, which is loaded at first use: a tool that needs no node or no client starts in half the
 time."""
@@ -66,16 +72,61 @@ if not TYPE_CHECKING:
         return sorted({*globals(), *__all__, *_MODULES})
 
 
-def open(path: str, *, node_id: str = "embedded", **settings: object) -> EmbeddedStore:
-    """A store in this process, in the directory `path` (made if it is missing). One process at a time.
+def open(
+    path: StrPath,
+    *,
+    node_id: str = "embedded",
+    listen: str = "",
+    advertise: str = "",
+    peers: Mapping[str, str] | Sequence[str] | None = None,
+    admin_listen: str = "",
+    protect: StrPath = "",
+    shared: bool | None = None,
+    restore_if_missing: bool = False,
+    wait_s: float = 30.0,
+    timeout_s: float = 10.0,
+    **settings: object,
+) -> EmbeddedStore | SharedStore:
+    """The store in the directory `path`, which is created if needed. Use it with `async with`, or await it.
 
-    `node_id` is needed for a directory that a server wrote. `settings` are keys of the configuration's
-    sections raft, wal, snapshot, store and limits, such as `value_bytes_max="4 MiB"`."""
-    from neumann.config import from_names
+    With only a path, the node runs in this process. `shared=True` lets several processes use the store, and
+    runs the node in a process of its own. Each of these settings implies it:
+
+    - `node_id`, `listen` and `peers` ({id: "host:port"}) make the store a member of a cluster.
+    - `admin_listen` serves HTTP: metrics, the status page and the rows.
+    - `protect` is a directory, host:path or s3:// location that continuously receives the log and backups.
+      With `restore_if_missing`, an empty directory is first restored from there.
+
+    Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
+    call. `settings` are any other keys of the configuration, such as `tls="require"`."""
+    from neumann.env import local
+    from neumann.shared.options import options_of
+
+    if sys.platform == "win32":
+        from neumann.errors import NeumannError
+
+        raise NeumannError(
+            "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
+        )
+    named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
+    options = options_of(
+        path,
+        node_id,
+        {name: value for name, value in (*named.items(), ("protect", protect)) if value} | settings,
+        shared=shared,
+        restore_if_missing=restore_if_missing,
+        wait_s=wait_s,
+        timeout_s=timeout_s,
+    )
+    data_dir = options.config.node.data_dir
+    may_attach = shared is None and not options.settings  # as a script does, beside a running service
+    if options.is_shared or (may_attach and local.socket_address(data_dir)):
+        from neumann.shared.store import SharedStore
+
+        return SharedStore(options)
     from neumann.embedded import EmbeddedStore
 
-    config = from_names(node_id, settings, "neumann.open")
-    return EmbeddedStore(posixpath.abspath(posixpath.expanduser(path)), config)
+    return EmbeddedStore(data_dir, options.config, options.timeout_s)
 
 
 def connect(

@@ -1,23 +1,24 @@
 """The store inside your own process: `async with neumann.open("data") as db: ...`.
 
 It is one node with the code and the guarantees of a server: a write is on disk when `put` returns. A server
-can run on the directory later, and the same tools back it up and restore it. The node listens on no port, so
-it stays a cluster of one.
+can run on the directory later, and the same tools back it up and restore it. The node runs on the caller's
+event loop and has no port. For several processes, peers or backups, see shared/.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
-from neumann.errors import Unavailable
+from neumann.errors import InUse, Unavailable
 from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.outcome import index_of
+from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
 from neumann.query.statement import Params, QueryResult
 from neumann.runtime import real_env
@@ -28,16 +29,27 @@ NODE_ID = "embedded"
 class EmbeddedStore(Store):
     """A Store in this process. Made by `neumann.open`."""
 
-    def __init__(self, path: str, config: Config | None = None) -> None:
+    def __init__(self, path: str, config: Config | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        self._timeout_s = timeout_s
         config = config or Config()
         own = NodeConfig(config.node.id or NODE_ID, path, listen="", admin_listen="")
         self._config = replace(config, node=own)
         self._node: Node | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
     async def __aenter__(self) -> Self:
+        if self._node is not None:
+            self._own_node()
+            return self
         self._loop = asyncio.get_running_loop()
-        self._node = await Node.start(self._config, real_env(), bootstrap=True)
+        try:
+            self._node = await Node.start(self._config, real_env(), bootstrap=True)
+        except InUse as error:
+            explain_lock(error)
+            raise
         try:
             await self._node.barrier()
             await self._node.host.running_replica().expiry.catch_up()
@@ -60,14 +72,16 @@ class EmbeddedStore(Store):
     def node(self) -> Node:
         """The node of this store; Unavailable while the store is not open."""
         if self._node is None:
-            raise Unavailable("this store is not open", remedy='use "async with neumann.open(path) as db:"')
+            raise Unavailable(
+                "this store is not open", remedy='use "async with neumann.open(...) as db:", or await it'
+            )
         return self._node
 
     def _own_node(self) -> Node:
         if self._node is not None and asyncio.get_running_loop() is not self._loop:
             raise Unavailable(
                 "this store was opened in another event loop, or before a fork",
-                remedy="open it where you use it; one process at a time can",
+                remedy="open it where you use it, or pass shared=True",
             )
         return self.node
 
@@ -75,7 +89,7 @@ class EmbeddedStore(Store):
         """Commit one encoded command (format/command.py); returns its index."""
         if self._starting_watches:
             await self._await_watches()
-        return index_of(*await self._own_node().write(raw))
+        return index_of(*await self._own_node().write(raw, self._timeout_s))
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         return await self._own_node().tables(stale)
@@ -118,3 +132,9 @@ class EmbeddedStore(Store):
 
     async def _feature_level(self) -> int:
         return self._own_node().feature_level
+
+
+def explain_lock(error: InUse) -> None:
+    """In an application, the usual holder of the directory's lock is another worker, not a server."""
+    if "lock" in error.detail:
+        error.remedy = "stop that process, or pass shared=True in every process that opens the store"

@@ -6,23 +6,30 @@
         row = db.get("cities", "berlin")
 
 Each method is that of neumann.Store without `await`, with the same guarantees and errors. An event loop in a
-background thread does the work. Any number of threads may share one store; their requests travel together. A
-forked child makes a thread of its own: a store from `connect` goes on there, one from `open` raises an error.
+background thread does the work. Any number of threads may share one store; their requests are batched.
+Clients and shared stores also work in a forked child, where an in-process store raises an error.
+
+Without `with`, a store stays open until `close` or the end of the program.
 """
 
 from __future__ import annotations
 
+import atexit
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
 from neumann.client.blocking import LocksAndWatches
 from neumann.client.rows import Operation, Update
-from neumann.embedded import EmbeddedStore
 from neumann.env.loop_thread import LoopThread, Turns
+from neumann.env.mutex import Mutex
 from neumann.errors import Unavailable
+
+if TYPE_CHECKING:
+    from neumann.embedded import EmbeddedStore
+    from neumann.env.local import StrPath
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
 
@@ -50,31 +57,34 @@ class Store(LocksAndWatches):
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
         self._updating = Turns()
+        self._opening = Mutex()
+        self._is_closed = False
         self._thread: LoopThread | None = None
-        self._of_parent: LoopThread | None = None  # keeps its loop from being deleted in a forked child
+        self._inherited: list[LoopThread] = []  # a forked child must not delete its parent's loop
 
     def __enter__(self) -> Self:
-        assert self._thread is None, "this store is open already"
-        self._thread = LoopThread("neumann.sync")
-        try:
-            self._run(self._store.__aenter__())
-        except BaseException:
-            self._end()
-            raise
+        self._is_closed = False
+        self._running_thread()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """Close the store; may be called twice. Every acknowledged write is on disk already."""
-        if self._thread is None or not self._thread.is_alive:
-            return
-        try:
-            self._run(self._store.close())
-        finally:
-            self._end()
+        """Close the store; may be called twice. Every acknowledged write is already on disk."""
+        atexit.unregister(self.close)
+        with self._opening:
+            thread, self._thread, self._is_closed = self._thread, None, True
+        if thread is not None and not thread.is_alive:
+            self._inherited.append(thread)
+        elif thread is not None:
+            try:
+                if isinstance(self._store, Client) or not self._inherited:
+                    thread.run(self._store.close())
+            finally:
+                thread.close()
 
+    ready = _blocking(neumann.Store.ready)
     get = _blocking(neumann.Store.get)
     put = _blocking(neumann.Store.put)
     delete = _blocking(neumann.Store.delete)
@@ -96,6 +106,7 @@ class Store(LocksAndWatches):
     def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
         """See neumann.Store.update. `function` runs in the calling thread."""
         update = Update(self._store, table, key)
+        self._running_thread()  # after a fork, this drops the turns of the parent's threads
         with self._updating.turn(f"{update.table}/{update.key}"):
             while True:
                 value = function(self._run(update.read()))
@@ -134,22 +145,72 @@ class Store(LocksAndWatches):
             yield from taken
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        if self._thread is None:
+        try:
+            thread = self._running_thread()
+        except BaseException:
             work.close()
-            raise Unavailable("this store is not open", remedy='use "with neumann.sync.open(path) as db:"')
-        if not self._thread.is_alive:
-            self._of_parent, self._thread = self._thread, LoopThread("neumann.sync")
-        return self._thread.run(work)
+            raise
+        return thread.run(work)
 
-    def _end(self) -> None:
-        thread, self._thread = self._thread, None
-        if thread is not None:
+    def _running_thread(self) -> LoopThread:
+        """The store's thread. The first call opens the store, and a forked child starts its own thread."""
+        if (thread := self._thread) is not None and thread.is_alive:
+            return thread
+        with self._opening:
+            if self._is_closed:
+                raise Unavailable("this store is not open", remedy="it was closed; open it again")
+            if self._thread is None:
+                self._thread = self._open()
+            elif not self._thread.is_alive:
+                self._inherited.append(self._thread)
+                self._thread, self._updating = LoopThread("neumann.sync"), Turns()
+            return self._thread
+
+    def _open(self) -> LoopThread:
+        thread = LoopThread("neumann.sync")
+        try:
+            thread.run(self._store.__aenter__())
+        except BaseException:
             thread.close()
+            raise
+        atexit.register(self.close)
+        return thread
 
 
-def open(path: str, *, node_id: str = "embedded", **settings: object) -> Store:
-    """A store in this process, in the directory `path` (made if it is missing). See neumann.open."""
-    return Store(neumann.open(path, node_id=node_id, **settings))
+def open(
+    path: StrPath,
+    *,
+    node_id: str = "embedded",
+    listen: str = "",
+    advertise: str = "",
+    peers: Mapping[str, str] | Sequence[str] | None = None,
+    admin_listen: str = "",
+    protect: StrPath = "",
+    shared: bool | None = None,
+    restore_if_missing: bool = False,
+    wait_s: float = 30.0,
+    timeout_s: float = 10.0,
+    **settings: object,
+) -> Store:
+    """The store in the directory `path`; see neumann.open.
+
+    A shared store is open when this returns. An in-process store opens with `with`, or at its first call."""
+    opened = neumann.open(
+        path,
+        node_id=node_id,
+        listen=listen,
+        advertise=advertise,
+        peers=peers,
+        admin_listen=admin_listen,
+        protect=protect,
+        shared=shared,
+        restore_if_missing=restore_if_missing,
+        wait_s=wait_s,
+        timeout_s=timeout_s,
+        **settings,
+    )
+    store = Store(opened)
+    return store.__enter__() if isinstance(opened, Client) else store
 
 
 def connect(

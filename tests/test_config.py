@@ -423,9 +423,11 @@ def test_what_is_taken_must_go_with_what_stays() -> None:
         config.changes(running, given)
 
 
-def test_an_embedded_store_has_no_port_for_protect() -> None:
-    with pytest.raises(ConfigError, match="protect needs a server"):
-        config.from_names("n1", {"protect": "/backups"}, "neumann.open")
+def test_an_embedded_store_has_no_default_ports() -> None:
+    node = config.from_names("n1", {"protect": "/backups"}, "neumann.open").node
+    assert (node.listen, node.advertise, node.admin_listen) == ("", "", "")
+    with pytest.raises(ConfigError):
+        config.from_dict({"node": {"id": "n1", "listen": ""}})
 
 
 def test_a_reload_shows_what_was_typed_and_not_the_command_that_protect_makes() -> None:

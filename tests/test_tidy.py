@@ -28,6 +28,7 @@ LAYERS = (
     ("cli",),
     ("sync",),
     ("__init__",),
+    ("shared",),
     ("embedded",),
     ("server", "client"),
     ("node",),

@@ -6,7 +6,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from neumann.cli.server import GC_THRESHOLDS
+from neumann.env.daemon import GC_THRESHOLDS
 
 
 @contextmanager

@@ -9,14 +9,11 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import gc
 import importlib
 import json
 import logging
 import os
-import resource
 import shlex
-import signal
 import socket
 import sys
 from dataclasses import replace
@@ -28,6 +25,7 @@ from neumann import __version__
 from neumann.backends.location import normalize
 from neumann.cli import extras, output, security, settings
 from neumann.config import Config, LogConfig, unknown_names
+from neumann.env import daemon
 from neumann.env.programs import Programs, admin_command
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, NeumannError, StorageFailed
@@ -39,9 +37,6 @@ from neumann.runtime import real_env
 from neumann.server.running import running
 
 log = logging.getLogger("neumann")
-
-_OPEN_FILES = 65_536
-GC_THRESHOLDS = (100_000, 50, 100)
 
 
 def main() -> None:
@@ -126,15 +121,6 @@ def parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _allow_open_files() -> int:
-    """How many files this process may open, after raising the usual limit of 1024 as far as it may."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < _OPEN_FILES:
-        soft = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return soft if soft >= 0 else _OPEN_FILES
-
-
 class _Settings:
     """The configuration as the command line names it; server/reload.py reads it again."""
 
@@ -150,11 +136,8 @@ class _Settings:
         }
 
     def read(self) -> Config:
-        """The configuration that a start would have now. Clients get less than the open files that the system
-        allows: tables, log and peers need some too."""
-        config = settings.read_config(self._path, self._overrides)
-        most = min(config.limits.connections_max, _allow_open_files() * 3 // 8)
-        config = replace(config, limits=replace(config.limits, connections_max=most))
+        """The configuration that a start would have now."""
+        config = daemon.with_open_files(settings.read_config(self._path, self._overrides))
         if not config.backup.protect:
             return config
         return replace(config, wal=replace(config.wal, archive_command=_archive_command(config)))
@@ -184,21 +167,18 @@ def _archive_command(config: Config) -> str:
 async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
     """Run until a signal, or until the node fails. SIGHUP reads the configuration from `source` again."""
     stop, reload_wanted = asyncio.Event(), asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_wanted.set)
+    daemon.on_stop_signals(stop.set)
+    daemon.on_reload_signal(reload_wanted.set)
     with extras.needed("neumann", "server"):
         importlib.import_module("neumann.server.admin")
     for line in security.careless(config):
         log.warning("%s", line)
     programs = Programs(source.environ)
     async with running(config, bootstrap=bootstrap, settings=source, programs=programs) as server:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, server.reload.on_sighup)
+        daemon.on_reload_signal(server.reload.on_sighup)
         if reload_wanted.is_set():
             server.reload.on_sighup()
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
+        daemon.tune_collector()
         own = config.node
         _say(
             sys.stdout,

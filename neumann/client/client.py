@@ -30,6 +30,7 @@ from neumann.client.store import Store
 from neumann.client.urgent import UrgentContact
 from neumann.client.watch import WATCH_S
 from neumann.config import split_address
+from neumann.env import local
 from neumann.env.tls import Credentials
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
@@ -58,7 +59,8 @@ class Client(Store):
         if not addresses:
             raise BadInput("no address to connect to", remedy='neumann.connect("host:7878,host:7878")')
         for address in addresses:
-            split_address(address)
+            if not local.is_address(address):
+                split_address(address)
         self._cluster = Cluster(list(addresses), credentials=credentials or Credentials())
         self._timeout_s = arguments.seconds("timeout_s", timeout_s)
         self._contacts: list[Contact] = []

@@ -18,6 +18,7 @@ from typing import Any
 from neumann.client.link import Link
 from neumann.client.session import Session
 from neumann.config import split_address
+from neumann.env import local
 from neumann.env.tls import Credentials
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
@@ -144,7 +145,7 @@ class Contact:
         if hello is None:
             return None
         link, answer = hello
-        if link.leads:
+        if link.leads or local.is_address(address):  # only its own node needs no credentials, and forwards
             return link
         leader = answer["members"].get(answer["leader"])
         try:
@@ -172,22 +173,27 @@ class Contact:
 
     async def _hello(self, address: str, reasons: list[str]) -> tuple[Link, dict[str, Any]] | None:
         cluster, link = self._cluster, Link()
-        host, port = split_address(address)
         context = cluster.credentials.context
         try:
             async with asyncio.timeout(self._dial_s):
-                await self.loop.create_connection(lambda: link, host, port, ssl=context)
+                if local.is_address(address):
+                    connected = local.connect(address.removeprefix(local.SCHEME))
+                    await self.loop.create_unix_connection(lambda: link, sock=connected)
+                else:
+                    await self.loop.create_connection(lambda: link, *split_address(address), ssl=context)
                 answer: dict[str, Any] = await link.call("hello", cluster.greeting())
         except BaseException as error:
             link.close()
             if isinstance(error, OSError | TimeoutError | Unavailable | OutcomeUnknown):
                 text = error.message if isinstance(error, NeumannError) else str(error) or "no answer"
-                if context is None and isinstance(error, ConnectionResetError | OutcomeUnknown):
+                is_reset = isinstance(error, ConnectionResetError | OutcomeUnknown)
+                if is_reset and context is None and not local.is_address(address):
                     text = _REFUSES_PLAIN
                 reasons.append(f"{address}: {text}")
                 return None
             raise
         cluster.cluster_id, cluster.timeline = answer["cluster_id"], answer["timeline"]
-        cluster.members = [one for one in answer["members"].values() if one]
+        if not local.is_address(address):
+            cluster.members = [one for one in answer["members"].values() if one]
         link.leader, link.leads = answer["leader"], answer["leader"] == answer["node_id"]
         return link, answer

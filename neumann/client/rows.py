@@ -13,13 +13,16 @@ from weakref import WeakValueDictionary
 from neumann.client import arguments
 from neumann.client.arguments import text
 from neumann.env.clock import RealEntropy
-from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge
+from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge, Unavailable
 from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 from neumann.query.statement import Params, QueryResult
 
+WAIT_S = 30.0
 _PAGE_ROWS = 1000
+_READY_POLL_S = 0.05
+_BACKOFF_S_MAX = 1.0
 _WAITS_DOUBLE = 6
 """How often the longest wait between two tries of an update doubles."""
 
@@ -81,6 +84,20 @@ class Rows(ABC):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def ready(self, wait_s: float = WAIT_S) -> None:
+        """Wait until the store serves linearizable reads. Raises Unavailable after `wait_s` seconds."""
+        error = Unavailable(f"the store is not ready after {wait_s} s", remedy="is a majority running?")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):
+                while True:
+                    try:
+                        await self._read("neumann", "ready", False)
+                        return
+                    except Unavailable as caught:
+                        error = caught
+                    await asyncio.sleep(_READY_POLL_S)
+        raise error
 
     async def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""
@@ -302,7 +319,8 @@ class Update:
             )
         except ConditionFailed:
             attempt_s = asyncio.get_running_loop().time() - self._started_s
-            await asyncio.sleep(self._store._entropy.randrange(1000) / 1000 * self._backoff * attempt_s)
+            longest_s = min(self._backoff * attempt_s, _BACKOFF_S_MAX)  # an attempt may span a failover
+            await asyncio.sleep(self._store._entropy.randrange(1000) / 1000 * longest_s)
             self._backoff = min(2 * self._backoff, 2**_WAITS_DOUBLE)
             return False
         return True

@@ -46,7 +46,7 @@ def changes(running: Config, given: Config) -> Changes:
         else:
             waiting.append(change)
     config = replace(running, **sections)
-    check(config)
+    check(config, needs_ports=bool(config.node.listen and config.node.admin_listen))
     return Changes(config, tuple(taken), tuple(waiting))
 
 

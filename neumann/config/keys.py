@@ -302,9 +302,11 @@ _TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")
 _SECURITY_FILES = (*_TLS_FILES, "token_file", "tokens_file")
 
 
-def check(config: Config, places: Mapping[tuple[str, str], str] | None = None) -> None:
+def check(
+    config: Config, places: Mapping[tuple[str, str], str] | None = None, *, needs_ports: bool = True
+) -> None:
     """Raise ConfigError for the first relation between keys that does not hold."""
-    for section, key, message, remedy in _broken_relations(config):
+    for section, key, message, remedy in _broken_relations(config, needs_ports):
         place = (places or {}).get((section, key), "configuration")
         raise refusal(place, section, key, message, remedy)
 
@@ -332,7 +334,7 @@ def _is_ipv6(host: str) -> bool:
         return False
 
 
-def _broken_relations(config: Config) -> Iterator[tuple[str, str, str, str]]:
+def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, str, str, str]]:
     """(section, key, what is wrong, remedy), worst first."""
     node, raft, security = config.node, config.raft, config.security
     if not NODE_ID.fullmatch(node.id):
@@ -353,6 +355,8 @@ def _broken_relations(config: Config) -> Iterator[tuple[str, str, str, str]]:
                 "write the whole path",
             )
     for key in ("listen", "advertise", "admin_listen"):
+        if not (needs_ports or getattr(node, key)):
+            continue
         try:
             host, _ = split_address(getattr(node, key))
         except BadInput as error:
@@ -373,7 +377,7 @@ def _broken_relations(config: Config) -> Iterator[tuple[str, str, str, str]]:
         if security.tls != "off" and not getattr(security, key):
             what = f'is needed with tls = "{security.tls}"'
             yield "security", key, what, "neumann-admin cert-create makes the files and prints the lines"
-    if node.listen == node.admin_listen:
+    if node.listen and node.listen == node.admin_listen:
         yield "node", "admin_listen", f"is the same as listen: {node.listen}", "choose another port"
     if node.peers.get(node.id, node.advertise) != node.advertise:
         what = f"names {node.id} at {node.peers[node.id]}, but advertise is {node.advertise}"

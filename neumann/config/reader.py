@@ -44,8 +44,9 @@ _KUBERNETES = re.compile(
 )
 """What Kubernetes tells each container about a service named `neumann` or `neumann-...`."""
 
-_OF_A_STORE = ("raft", "wal", "snapshot", "store", "limits")
-"""Sections that mean something without a port. No key is in two of them."""
+_OF_A_STORE = tuple(name for name in _SECTIONS if name != "log")
+"""The sections whose keys `neumann.open` takes. No key is in two of them."""
+_ARGUMENTS = ("id", "data_dir")
 
 _Key = tuple[str, str]
 """(section, key)."""
@@ -105,22 +106,18 @@ def from_dict(tree: Mapping[str, Mapping[str, object]], where: str = "configurat
 
 
 def from_names(node_id: str, settings: Mapping[str, object], where: str) -> Config:
-    """The same for an embedded store, from keys without their sections: `value_bytes_max="4 MiB"`."""
-    tree: dict[str, dict[str, object]] = {"node": {"id": node_id}}
+    """The same for an embedded store, from keys without their sections: `value_bytes_max="4 MiB"`.
+
+    It has no default ports: an address that is not given stays empty."""
+    sections = {key: section for section in _OF_A_STORE for key in _KEYS[section] if key not in _ARGUMENTS}
+    tree: dict[str, dict[str, object]] = {"node": {"id": node_id, "listen": "", "admin_listen": ""}}
     for name, value in settings.items():
-        section = next((section for section in _OF_A_STORE if name in _KEYS[section]), None)
-        if section is None:
-            if name == "protect":
-                raise ConfigError(
-                    f"{where}: protect needs a server, which answers on a port",
-                    remedy='to archive the log: archive_command="neumann-admin wal-push %p PLACE"',
-                )
-            known = [key for section in _OF_A_STORE for key in _KEYS[section]]
-            close = difflib.get_close_matches(name, known, 1)
+        if name not in sections:
+            close = difflib.get_close_matches(name, list(sections), 1)
             remedy = f"did you mean {close[0]}?" if close else "docs/reference.md lists the keys"
             raise ConfigError(f"{where} has no setting {name}", remedy=remedy)
-        tree.setdefault(section, {})[name] = value
-    return from_dict(tree, where)
+        tree.setdefault(sections[name], {})[name] = value
+    return _build(_from_tree(tree, where, {}), needs_ports=False)
 
 
 def parse_size(value: object) -> int:
@@ -240,7 +237,7 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
 # --- from values to Config --------------------------------------------------------------------------
 
 
-def _build(given: Mapping[_Key, _Given]) -> Config:
+def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
     sections: dict[str, Any] = {}
     for name, section in _SECTIONS.items():
         values = {
@@ -251,7 +248,7 @@ def _build(given: Mapping[_Key, _Given]) -> Config:
         sections[name] = section(**values)
     config = Config(**sections)
     places = {key: value.place for key, value in given.items()}
-    check(config, places)
+    check(config, places, needs_ports=needs_ports)
     if config.backup.protect and config.wal.archive_command:
         raise refusal(
             places["backup", "protect"],

@@ -227,6 +227,7 @@ class RealDisk:
             raise InUse(
                 f"{os.path.dirname(path)} is in use by process {holder or '(unknown)'}",
                 remedy="stop that server first",
+                detail={"lock": path},
             ) from None
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)

@@ -14,9 +14,12 @@ from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-import uvloop
-
 from neumann.errors import BadInput, Unavailable
+
+if sys.platform == "win32":  # only clients run there
+    from asyncio import new_event_loop
+else:
+    from uvloop import new_event_loop
 
 _T = TypeVar("_T")
 
@@ -31,7 +34,7 @@ class LoopThread:
                 "neumann.sync needs real threads, and gevent has replaced them",
                 remedy="gevent.monkey.patch_all(thread=False), or another kind of worker",
             )
-        self._loop = uvloop.new_event_loop()
+        self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
         self._thread.start()
 

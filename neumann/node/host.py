@@ -114,15 +114,15 @@ class Host:
         self.env.net.bind(self)
         try:
             await self.lane.run(self._lock_directory)
-            self._refuse_member_without_port()
+            if not self.config.node.listen:
+                self.refuse_member_of_cluster()
             await self._begin()
         except BaseException as error:
             await end_all(self.stop, failed=error)
 
-    def _refuse_member_without_port(self) -> None:
-        """It could never see a leader, and would advise forcing a new timeline while the cluster runs."""
-        others = self.on_disk.other_voters
-        if others and not self.config.node.listen:
+    def refuse_member_of_cluster(self) -> None:
+        """For an embedded node without peers, which would advise a new timeline while its cluster runs."""
+        if others := self.on_disk.other_voters:
             raise ConfigError(
                 f"{self.paths.root} belongs to a cluster with {', '.join(others)}",
                 remedy="open it with its node_id, listen and peers, or use neumann.connect",
@@ -270,6 +270,7 @@ class Host:
             Action.WAIT,
             f"no node has data, and {place} has backups of a cluster; a new one needs another place",
             f"stop {own}; neumann-admin wal-replay --repo {place} --until latest on {own}; start {own}",
+            has_backups=True,
         )
 
     async def _is_confirmed(self, decision: Decision) -> bool:

@@ -144,6 +144,8 @@ class Decision(NamedTuple):
     reason: str
     remedy: str = ""
     leader: Answer | None = None
+    has_backups: bool = False
+    """It would create an empty cluster, but `protect` names a repository that is in use."""
 
 
 def decide(

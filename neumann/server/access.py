@@ -66,6 +66,8 @@ class Caller(NamedTuple):
 
 NOBODY = Caller("", frozenset(), "missing")
 _UNKNOWN = Caller("", frozenset(), "invalid")
+OWNER = Caller("owner", ROLES["operate"])
+"""The user that owns the data directory, on its Unix socket."""
 
 
 def methods_for(may: frozenset[str]) -> frozenset[str]:

@@ -44,6 +44,7 @@ from neumann.server.access import (
     ADMINISTRATIVE,
     METHODS,
     NOBODY,
+    OWNER,
     Access,
     host_of,
     methods_for,
@@ -99,6 +100,10 @@ class RpcServer:
                 f"can't listen at {address}: {error.strerror}", remedy="is a server running?"
             ) from error
         self.access.changed.append(self._judge_again)
+
+    def accept_local(self) -> asyncio.Protocol:
+        """The protocol of a connection to the Unix socket in the data directory."""
+        return _LocalConnection(self)
 
     def pack_answer(self, call_id: int, result: object) -> bytes:
         """An answer as bytes. A page that goes to many watchers in a row is packed once."""
@@ -429,6 +434,17 @@ class _Connection(asyncio.Protocol):
             case "get", _:
                 raise BadInput("the params of get are table and key, strings, and whether it may be stale")
         return await self._node.call(method, params)
+
+
+class _LocalConnection(_Connection):
+    """Needs no token and no TLS: a process that can open the socket can also read and write the files."""
+
+    def judge(self) -> None:
+        self._caller, self._host = OWNER, "the local socket"
+        self._methods = methods_for(OWNER.may)
+
+    def _greet(self, params: Sequence[Any]) -> None:
+        """A token has no effect."""
 
 
 def _hello(node: Node, version: int, cluster_id: object, timeline: object) -> dict[str, Any]:

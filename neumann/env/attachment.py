@@ -1,0 +1,318 @@
+"""An application's hold on the node process of a shared store.
+
+One daemon thread per store keeps a connection to the control socket. It starts the node process if none runs,
+and starts it again if it dies. The node process stops when its last control connection is gone, so it needs
+no process ids, and notices a killed application as well as one that closes.
+
+Control messages are MessagePack arrays. Releases replace each other through them, so they must stay stable.
+
+    to the node process     [ATTACH, identity, rank, may_replace], [DETACH]
+    its reply               [ATTACHED, whether the identities match], or [OUTDATED]
+    then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
+                            [FAILED, error], [LOG, logger, level, text], [DETACHED]
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import fcntl
+import io
+import logging
+import os
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeVar
+
+from neumann.env import local
+from neumann.env.child import python_command
+from neumann.env.disk import RealDisk
+from neumann.errors import NeumannError, RefusedByState, Unavailable
+from neumann.format import rpc
+
+ATTACH, DETACH = "attach", "detach"
+STARTING, WAITING, READY, FAILED = "starting", "waiting", "ready", "failed"
+ATTACHED, OUTDATED, DETACHED, LOG = "attached", "outdated", "detached", "log"
+CLOSE_S = 60.0
+"""The longest wait for a node process to stop. Its own limits for the upload and the handover are shorter."""
+
+_POLL_S = 0.02
+_RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
+_CRASHES_MAX = 3
+_STDERR_BYTES_MAX = 1 << 20
+_DETACH_FROM_PARENT = "import os; os.fork() and os._exit(0); "
+"""The node process must not be the application's child: servers such as gunicorn reap every child, and take
+its exit status for a worker's."""
+
+log = logging.getLogger(__name__)
+_T = TypeVar("_T", socket.socket, io.FileIO)
+
+
+class Claim(NamedTuple):
+    """What an application needs from the node process.
+
+    If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
+    never change, so old and new workers can't replace each other's process in a loop. `module` runs the node
+    and reads `request` on standard input; without a module the application only attaches."""
+
+    identity: str
+    rank: tuple[int, int]
+    module: str = ""
+    request: bytes = b""
+
+
+class Attachment:
+    """Attaches from its creation until `detach`. Other threads poll the public attributes.
+
+    `state` is the node process's last message, and `problem` the error that came with it. `failure` is why
+    the last start failed. `heard_s` is the monotonic time of the last message.
+    """
+
+    def __init__(self, data_dir: str, claim: Claim, *, is_first: bool = True) -> None:
+        self.state = STARTING
+        self.problem: NeumannError | None = None
+        self.failure: NeumannError | None = None
+        self.heard_s = time.monotonic()
+        self.is_inherited = False
+        self._data_dir = data_dir
+        self._claim = claim
+        self._has_run = not is_first
+        self._is_own = False
+        self._control: socket.socket | None = None
+        self._sending = threading.Lock()
+        self._leaving = threading.Event()
+        self._thread = threading.Thread(target=self._supervise, name="neumann.shared", daemon=True)
+        _attachments.add(self)
+        self._thread.start()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the thread is done: after `detach`, or after the first start failed."""
+        return not self._thread.is_alive()
+
+    @property
+    def silent_s(self) -> float:
+        """The time since the node process's last message."""
+        return time.monotonic() - self.heard_s
+
+    def detach(self) -> None:
+        """Start to leave. The last application's thread ends only when the node process has stopped."""
+        with self._sending:
+            if not self._leaving.is_set() and not self.has_ended:
+                self.failure = None
+                self._leaving.set()
+                self._send([DETACH])
+
+    def _send(self, message: list[Any]) -> None:
+        if self._control is not None:
+            with contextlib.suppress(OSError):  # the thread sees the end of the connection
+                self._control.sendall(rpc.pack(message))
+
+    # --- the thread ------------------------------------------------------------------------------
+
+    def _supervise(self) -> None:
+        pause_s, crashes = _RETRY_S_MIN, 0
+        try:
+            while not self._leaving.is_set():
+                try:
+                    has_run = self._attach_once()
+                    crashes = 0 if has_run else crashes + 1
+                    if has_run:
+                        pause_s = _RETRY_S_MIN
+                    elif crashes >= _CRASHES_MAX and not self._leaving.is_set():
+                        raise self._crash()
+                except (NeumannError, OSError) as error:
+                    self.failure = error if isinstance(error, NeumannError) else self._refusal(error)
+                    if not self._has_run or self._leaving.is_set():
+                        return
+                    log.error(
+                        "can't start the node process of %s, retrying: %s", self._data_dir, self.failure
+                    )
+                    self._leaving.wait(pause_s)
+                    pause_s = min(2 * pause_s, _RETRY_S_MAX)
+        finally:
+            _attachments.discard(self)
+
+    def _attach_once(self) -> bool:
+        """Attach, and listen until the connection ends. False if the node process died during its start."""
+        self.state, self.problem = STARTING, None
+        try:
+            messages = self._greet(may_replace=False) or self._start_or_replace()
+            for kind, *fields in messages or ():
+                if kind == LOG:
+                    logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
+                elif kind in (WAITING, READY):
+                    self.problem = rpc.error_from_wire(fields[0]) if fields else None
+                    self.state, self.failure, self._has_run = kind, None, True
+                elif kind == FAILED:
+                    error = rpc.error_from_wire(fields[0])
+                    if self._leaving.is_set() or (self.state == STARTING and self._is_own):
+                        raise error
+                    if self.state == STARTING:  # with another application's settings
+                        return True
+                    log.error("the node of %s failed, and is restarted: %s", self._data_dir, error)
+                elif kind == DETACHED:
+                    break
+            return self.state != STARTING
+        finally:
+            self._disconnect()
+
+    def _greet(self, *, may_replace: bool) -> Iterator[Any] | None:
+        """The messages of the running node process. None if there is none, or it must be replaced."""
+        self._disconnect()
+        try:
+            control = _open_private(lambda: local.connect(self._data_dir, local.CONTROL))
+        except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError, BlockingIOError):
+            return None
+        control.setblocking(True)
+        with self._sending:
+            self._control = control
+            self._send([ATTACH, self._claim.identity, self._claim.rank, may_replace])
+            if self._leaving.is_set():
+                self._send([DETACH])
+        messages = self._receive(control)
+        kind, *fields = next(messages, (OUTDATED,))
+        self._is_own = kind == ATTACHED and fields[0]
+        return messages if kind == ATTACHED else None
+
+    def _receive(self, control: socket.socket) -> Iterator[Any]:
+        unpacker = rpc.new_unpacker()
+        with contextlib.suppress(ConnectionError):
+            while data := control.recv(65536):
+                self.heard_s = time.monotonic()
+                unpacker.feed(data)
+                yield from unpacker
+
+    def _disconnect(self) -> None:
+        with self._sending:
+            control, self._control = self._control, None
+        if control is not None:
+            _close_private(control)
+
+    def _start_or_replace(self) -> Iterator[Any] | None:
+        """Like `_greet`, but start a node process if needed. None if that process died at once."""
+        if not self._claim.module:
+            return self._wait_for_process()
+        RealDisk().make_dirs(self._data_dir)
+        os.makedirs(local.run_directory(self._data_dir), 0o700, exist_ok=True)
+        start_lock = _open_private(lambda: self._open_file(local.START_LOCK))
+        try:
+            is_starter = has_spawned = False
+            while not self._leaving.is_set():
+                is_starter = is_starter or _try_lock(start_lock)
+                if (messages := self._greet(may_replace=is_starter)) or has_spawned:
+                    return messages
+                has_spawned = is_starter and self._spawn()
+                if not has_spawned:
+                    self._leaving.wait(_POLL_S)
+            return None
+        finally:
+            _close_private(start_lock)
+
+    def _wait_for_process(self) -> Iterator[Any] | None:
+        if not self._has_run:
+            raise Unavailable(
+                f"the node process of {self._data_dir} is stopping", remedy="open the store again"
+            )
+        while not self._leaving.wait(5 * _POLL_S):
+            if messages := self._greet(may_replace=False):
+                return messages
+        return None
+
+    def _spawn(self) -> bool:
+        """Start a node process, which inherits the lock and the listening socket. False while one exists."""
+        with _no_fork, self._open_file(local.NODE_LOCK) as lock:
+            if not _try_lock(lock):
+                return False
+            with (
+                local.listen(self._data_dir, local.CONTROL) as control,
+                self._open_file(local.STDERR) as stderr,
+            ):
+                if stderr.tell() > _STDERR_BYTES_MAX:
+                    stderr.truncate(0)
+                code = f"from {self._claim.module} import main; main({control.fileno()}, {lock.fileno()})"
+                with subprocess.Popen(
+                    python_command(_DETACH_FROM_PARENT + code),
+                    stdin=subprocess.PIPE,
+                    stdout=stderr,
+                    stderr=stderr,
+                    pass_fds=(control.fileno(), lock.fileno()),
+                    start_new_session=True,  # signals to the application's process group must not reach it
+                ) as process:
+                    process.communicate(self._claim.request)
+        return True
+
+    def _open_file(self, name: str) -> io.FileIO:
+        path = f"{local.run_directory(self._data_dir)}/{name}"
+        return io.FileIO(path, "a", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW, 0o600))
+
+    def _crash(self) -> NeumannError:
+        path = f"{local.run_directory(self._data_dir)}/{local.STDERR}"
+        with open(path, errors="replace") as file:
+            last_line = file.read().strip().rpartition("\n")[2]
+        return NeumannError(f"the node process died during its start: {last_line}", remedy=f"see {path}")
+
+    def _refusal(self, error: OSError) -> NeumannError:
+        return RefusedByState(
+            f"can't run a node process in {self._data_dir}: {error}",
+            remedy="name a writable directory on a local file system, owned by the user of the application",
+        )
+
+
+def _try_lock(file: io.FileIO) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+# --- fork and exit -------------------------------------------------------------------------------
+# A forked child must not keep copies of the locks and connections: they would outlive their owner.
+
+_no_fork = threading.RLock()
+_private: set[socket.socket | io.FileIO] = set()
+_attachments: set[Attachment] = set()
+
+
+def _open_private(create: Callable[[], _T]) -> _T:
+    with _no_fork:
+        _private.add(created := create())
+    return created
+
+
+def _close_private(opened: socket.socket | io.FileIO) -> None:
+    with _no_fork:
+        _private.discard(opened)
+        opened.close()
+
+
+def _forget_parent() -> None:
+    global _no_fork
+    _no_fork = threading.RLock()
+    while _private:
+        _private.pop().close()
+    while _attachments:
+        _attachments.pop().is_inherited = True
+
+
+def _detach_all() -> None:
+    """A store that was never closed still uploads its last writes before, say, its container ends."""
+    attachments = list(_attachments)
+    for attachment in attachments:
+        attachment.detach()
+    for attachment in attachments:
+        attachment._thread.join(CLOSE_S)
+        if attachment.failure is not None:
+            log.error("the node of %s did not stop cleanly: %s", attachment._data_dir, attachment.failure)
+
+
+os.register_at_fork(
+    before=lambda: _no_fork.acquire(),  # noqa: PLW0108 - a child has another lock
+    after_in_parent=lambda: _no_fork.release(),  # noqa: PLW0108
+    after_in_child=_forget_parent,
+)
+atexit.register(_detach_all)

@@ -1,0 +1,64 @@
+"""Settings of a process that exists to run a node: the `neumann` program, or a store's node process.
+
+Library code that runs in an application's process must not call these.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import resource
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NoReturn
+
+from neumann.config import Config
+
+_OPEN_FILES = 65_536
+GC_THRESHOLDS = (100_000, 50, 100)
+
+
+def with_open_files(config: Config) -> Config:
+    """Raise the limit on open files, and cap the connections so that tables, log and peers keep a share."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < _OPEN_FILES:
+        wanted = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
+        soft = min(wanted, 10_240) if sys.platform == "darwin" else wanted  # macOS refuses more than OPEN_MAX
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    most = min(config.limits.connections_max, (soft if soft >= 0 else _OPEN_FILES) * 3 // 8)
+    return replace(config, limits=replace(config.limits, connections_max=most))
+
+
+def tune_collector() -> None:
+    """Call after the start: long-lived objects are no longer scanned, and collections become rare."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
+def on_stop_signals(stop: Callable[[], None]) -> None:
+    """Call `stop` in the running loop on SIGTERM and SIGINT."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop)
+
+
+def on_reload_signal(reload: Callable[[], None]) -> None:
+    """Call `reload` in the running loop on SIGHUP."""
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
+
+
+def take_over(control_fd: int, lock_fd: int) -> socket.socket:
+    """The inherited control socket. Neither it nor the lock may pass on to this process's children."""
+    os.set_inheritable(control_fd, False)
+    os.set_inheritable(lock_fd, False)
+    return socket.socket(fileno=control_fd)
+
+
+def exit_now() -> NoReturn:
+    """Exit without waiting for threads, such as an abandoned restore."""
+    sys.stderr.flush()
+    os._exit(0)

@@ -1,0 +1,98 @@
+"""The Unix sockets and locks through which processes on one machine reach a store's node process.
+
+<data_dir>/.run/    mode 0700, which is the only credential; older releases ignore hidden names
+  rpc               socket: the client protocol
+  control           socket: applications attach and detach (env/attachment.py)
+  node.lock         held by the node process for its lifetime
+  start.lock        held by the application that starts or replaces the node process
+  stderr            the node process's standard error
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+
+from neumann.errors import ConfigError
+
+RPC, CONTROL, NODE_LOCK, START_LOCK, STDERR = "rpc", "control", "node.lock", "start.lock", "stderr"
+StrPath = str | os.PathLike[str]
+SCHEME = "unix:"
+"""`unix:DATA_DIR` is the address of that directory's RPC socket."""
+_PATH_BYTES_MAX = 103  # 107 on Linux
+_BACKLOG = 1024
+_DESCRIPTORS = "/proc/self/fd"
+
+
+def is_address(address: str) -> bool:
+    """Whether this is such an address, and not `host:port`."""
+    return address.startswith(f"{SCHEME}/")
+
+
+def run_directory(data_dir: str) -> str:
+    """The directory of the sockets and locks."""
+    return f"{data_dir}/.run"
+
+
+def socket_address(data_dir: str) -> str:
+    """The address of the node process that runs on this directory, or "" if none does."""
+    try:
+        connect(data_dir, CONTROL).close()
+    except (OSError, ConfigError):
+        return ""
+    return SCHEME + os.path.abspath(data_dir)
+
+
+def connect(data_dir: str, name: str = RPC) -> socket.socket:
+    """A connected, non-blocking socket. OSError if no process listens."""
+    with _new_socket() as created, _short_path(data_dir, name) as path:
+        created.connect(path)
+    return created
+
+
+def listen(data_dir: str, name: str) -> socket.socket:
+    """A listening, non-blocking socket. The caller holds node.lock, so an existing file is stale."""
+    with _new_socket() as created, _short_path(data_dir, name) as path:
+        remove(data_dir, name)
+        created.bind(path)
+        os.chmod(path, 0o600)
+        created.listen(_BACKLOG)
+    return created
+
+
+def remove(data_dir: str, name: str) -> None:
+    """Delete a socket's file."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(f"{run_directory(data_dir)}/{name}")
+
+
+@contextlib.contextmanager
+def _new_socket() -> Iterator[socket.socket]:
+    created = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        created.setblocking(False)
+        yield created
+    except BaseException:
+        created.close()
+        raise
+
+
+@contextlib.contextmanager
+def _short_path(data_dir: str, name: str) -> Iterator[str]:
+    """A socket's path is limited to about 100 bytes. Linux can shorten it through a directory descriptor."""
+    directory = run_directory(data_dir)
+    if len(os.fsencode(f"{directory}/{name}")) <= _PATH_BYTES_MAX:
+        yield f"{directory}/{name}"
+        return
+    if not os.path.isdir(_DESCRIPTORS):
+        raise ConfigError(
+            f"{data_dir} is too long a path for a Unix socket",
+            remedy="open it through a shorter symbolic link",
+        )
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield f"{_DESCRIPTORS}/{fd}/{name}"
+    finally:
+        os.close(fd)

@@ -1,0 +1,12 @@
+"""A store that several processes share, and that can have peers and backups.
+
+Its node runs in a separate node process, because an application that blocks its event loop or holds the GIL
+would otherwise cause elections, and because the node must outlive any one web worker.
+
+options.py   the arguments of `neumann.open`, validated
+store.py     `SharedStore`: a client of the node process, over a Unix socket
+process.py   the node process
+control.py   its attached applications
+
+env/attachment.py starts and supervises the process, and env/local.py has its files.
+"""

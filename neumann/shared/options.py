@@ -1,0 +1,143 @@
+"""The arguments of `neumann.open`, validated before anything on disk changes."""
+
+from __future__ import annotations
+
+import importlib.util
+import posixpath
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from typing import Any, NamedTuple
+
+from neumann.backends import location
+from neumann.client import arguments
+from neumann.config import BackupConfig, Config, SecurityConfig, from_names
+from neumann.errors import BadInput, ConfigError, NeumannError
+
+NODE_ID = "embedded"
+_WHERE = "neumann.open"
+_NEED_A_PROCESS = ("listen", "admin_listen", "peers", "protect")
+_USED_BY_BACKUP_CALLS = ("protect", "repo", "encryption_key_file")
+
+
+class Options(NamedTuple):
+    """`settings` are the configuration keys that the caller named, as plain values with absolute paths."""
+
+    config: Config
+    settings: dict[str, Any]
+    is_shared: bool
+    restore_if_missing: bool
+    wait_s: float
+    timeout_s: float
+
+
+def options_of(
+    path: Any,
+    node_id: str,
+    settings: Mapping[str, object],
+    *,
+    shared: bool | None,
+    restore_if_missing: bool,
+    wait_s: float,
+    timeout_s: float,
+) -> Options:
+    """Raises ConfigError for an invalid setting, or one that could have no effect."""
+    data_dir = _absolute(_text_of(path))
+    given = {name: _plain(name, value) for name, value in settings.items() if value is not None}
+    config = config_of(data_dir, node_id, given)
+    reasons = [name for name in _NEED_A_PROCESS if given.get(name)]
+    for name, value in (
+        ("shared", False if shared is None else shared),
+        ("restore_if_missing", restore_if_missing),
+    ):
+        if not isinstance(value, bool):
+            raise _refusal(name, f"must be True or False, not {value!r}", "")
+    if shared is False and reasons:
+        raise _refusal(reasons[0], "needs a node process", "remove shared=False")
+    _check_effects(config, restore_if_missing)
+    _check_extras(config)
+    return Options(
+        config,
+        given,
+        bool(shared or reasons),
+        restore_if_missing,
+        arguments.seconds("wait_s", wait_s, may_be_zero=True),
+        arguments.seconds("timeout_s", timeout_s),
+    )
+
+
+def config_of(data_dir: str, node_id: str, settings: Mapping[str, object]) -> Config:
+    """The configuration of the node. No file and no environment variable has an effect on it."""
+    config = from_names(node_id, settings, _WHERE)
+    return replace(config, node=replace(config.node, data_dir=data_dir))
+
+
+def _text_of(path: Any) -> str:
+    text = path.__fspath__() if hasattr(path, "__fspath__") else path
+    if not isinstance(text, str):
+        raise BadInput(f"path must be a string or an os.PathLike, not {path!r}")
+    return text
+
+
+def _absolute(path: str) -> str:
+    return posixpath.abspath(posixpath.expanduser(path))
+
+
+def _plain(name: str, value: Any) -> object:
+    """Paths become absolute: the node process may be started later, from another working directory."""
+    if hasattr(value, "__fspath__"):
+        value = _text_of(value)
+    if name == "peers" and isinstance(value, Mapping):
+        return [f"{node_id}={address}" for node_id, address in sorted(value.items(), key=str)]
+    if not isinstance(value, str) or not value:
+        return list(value) if isinstance(value, tuple) else value
+    if name in ("protect", "repo"):
+        try:
+            return location.resolve(value, name)
+        except BadInput as error:
+            raise ConfigError(
+                f"{_WHERE}: {error.message}", remedy=error.remedy, detail={"key": name}
+            ) from error
+    return _absolute(value) if name.endswith("_file") else value
+
+
+def _check_effects(config: Config, restore_if_missing: bool) -> None:
+    node = config.node
+    if node.peers and not node.listen:
+        raise _refusal(
+            "peers", "needs listen", 'add the address of this node, such as listen="10.0.0.1:7878"'
+        )
+    if node.peers and node.id == NODE_ID and NODE_ID not in node.peers:
+        raise _refusal("peers", "needs node_id", f"add this node's name, one of {', '.join(node.peers)}")
+    if twin := next((name for name, address in node.others.items() if address == node.advertise), None):
+        raise _refusal("peers", f"gives this node's address to {twin}", f'did you mean node_id="{twin}"?')
+    if node.advertise and not node.listen:
+        raise _refusal("advertise", "has no effect without listen", "add listen, or remove advertise")
+    if not (node.listen or node.admin_listen):
+        for name in _changed(config.security, SecurityConfig()):
+            raise _refusal(name, "has no effect without a port", "add listen or admin_listen, or remove it")
+    if not config.backup.protect:
+        for name in _changed(config.backup, BackupConfig()):
+            if name not in _USED_BY_BACKUP_CALLS:
+                raise _refusal(name, "has no effect without protect", "add protect, or remove it")
+        if restore_if_missing:
+            raise _refusal("restore_if_missing", "needs protect", "name the repository to restore from")
+    if restore_if_missing and node.others:
+        raise _refusal(
+            "restore_if_missing",
+            "can't be combined with peers: an empty member joins its cluster instead",
+            "after the loss of all nodes, restore one of them with neumann.Repository(...).restore(...)",
+        )
+
+
+def _changed(section: Any, default: Any) -> list[str]:
+    return [one.name for one in fields(section) if getattr(section, one.name) != getattr(default, one.name)]
+
+
+def _check_extras(config: Config) -> None:
+    for module in ("aiohttp", "prometheus_client") if config.node.admin_listen else ():
+        if importlib.util.find_spec(module) is None:
+            raise NeumannError(f"{module} is not installed", remedy="pip install 'neumann[server]'")
+
+
+def _refusal(name: str, problem: str, remedy: str) -> ConfigError:
+    return ConfigError(f"{_WHERE}: {name} {problem}", remedy=remedy, detail={"key": name})

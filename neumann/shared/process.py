@@ -1,0 +1,180 @@
+"""The node process of a shared store. env/attachment.py starts it, and it ends with its last application."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+from collections.abc import Coroutine
+from typing import Any, NoReturn
+
+import msgpack
+import uvloop
+
+from neumann.config import Config
+from neumann.embedded import explain_lock
+from neumann.env import daemon, local
+from neumann.env.attachment import FAILED, READY, STARTING, WAITING
+from neumann.errors import InUse, NeumannError, RefusedByState, StorageFailed, Unavailable
+from neumann.format.rpc import error_to_wire
+from neumann.node.node import Node
+from neumann.server.running import Running, running
+from neumann.shared.control import Applications
+from neumann.shared.options import config_of
+
+log = logging.getLogger(__name__)
+
+_HEARTBEAT_S = 1.0
+_FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
+
+
+def main(control_fd: int, lock_fd: int) -> NoReturn:
+    """Run the node that standard input describes."""
+    uvloop.run(_main(control_fd, lock_fd, msgpack.unpackb(sys.stdin.buffer.read())))
+    daemon.exit_now()
+
+
+async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> None:
+    identity, rank, data_dir, node_id, settings, _ = request
+    applications = Applications(identity, tuple(rank))
+    logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
+    daemon.on_stop_signals(applications.stop.set)
+    daemon.on_reload_signal(lambda: None)
+    loop = asyncio.get_running_loop()
+    await loop.create_unix_server(applications.accept, sock=daemon.take_over(control_fd, lock_fd))
+    heartbeat = loop.create_task(_send_heartbeats(applications))
+    try:
+        # A start can fail fast, and the error is for the application.
+        await _unless_stopped(applications, applications.first_attached.wait())
+        config = daemon.with_open_files(config_of(data_dir, node_id, settings))
+        if not await _run(config, applications, heartbeat):
+            raise _empty_beside_backups(config)
+    except Exception as error:
+        applications.stop.set()
+        applications.announce(FAILED, error_to_wire(_as_ours(error)))
+    heartbeat.cancel()
+    local.remove(data_dir, local.RPC)
+    local.remove(data_dir, local.CONTROL)
+    await applications.flush_connections()
+    daemon.exit_now()
+
+
+async def _send_heartbeats(applications: Applications) -> None:
+    while True:
+        await asyncio.sleep(_HEARTBEAT_S)
+        applications.announce(STARTING)
+
+
+async def _unless_stopped(applications: Applications, work: Coroutine[Any, Any, object]) -> None:
+    tasks = [asyncio.ensure_future(work), asyncio.ensure_future(applications.stop.wait())]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        if not task.cancel():
+            task.result()
+
+
+class _Settings:
+    """A reload keeps the settings, and reads the certificates and token files again."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+
+    def read(self) -> Config:
+        return self._config
+
+    def begin_log(self, config: Config) -> None:
+        """The application's logging configuration applies."""
+
+
+async def _run(config: Config, applications: Applications, heartbeat: asyncio.Task[None]) -> bool:
+    """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
+    if applications.stop.is_set():
+        return True
+    async with running(config, bootstrap=True, settings=_Settings(config)) as server:
+        node = server.node
+        if not config.node.others:  # no peer could end a wait
+            if node.host.decision.has_backups:
+                return False
+            node.host.refuse_member_of_cluster()
+            await node.barrier()
+            await node.host.running_replica().expiry.catch_up()
+        daemon.on_reload_signal(server.reload.on_sighup)
+        daemon.tune_collector()
+        heartbeat.cancel()
+        await _serve(server, applications)
+    return True
+
+
+async def _serve(server: Running, applications: Applications) -> None:
+    loop = asyncio.get_running_loop()
+    listening = local.listen(server.node.config.node.data_dir, local.RPC)
+    rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
+    reporting = loop.create_task(_report_readiness(server.node, applications))
+    try:
+        await server.until(applications.stop)
+    finally:
+        reporting.cancel()
+        rpc_server.close()
+
+
+async def _report_readiness(node: Node, applications: Applications) -> None:
+    while True:
+        if (problem := _problem(node)) is None:
+            applications.announce(READY)
+        else:
+            applications.announce(WAITING, error_to_wire(problem))
+            await _promote_last_learner(node)
+        await asyncio.sleep(_READY_POLL_S if problem is None else _FORMING_POLL_S)
+
+
+def _problem(node: Node) -> NeumannError | None:
+    """Why the store is not ready. A forming cluster serves with one voter, which is too few."""
+    serves, reason, remedy = node.serving()
+    if node.host.decision.has_backups:
+        return _empty_beside_backups(node.config)
+    if not serves or node.replica is None:
+        return Unavailable(reason, remedy=remedy)
+    raft, own = node.replica.raft, node.config.node
+    voters, peers = raft.configuration.voters, {own.id, *own.peers}
+    if len(voters) // 2 < len(peers) // 2:
+        return Unavailable(
+            f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
+            remedy=f"start {', '.join(sorted(peers - set(voters)))}, or correct peers",
+        )
+    return None
+
+
+async def _promote_last_learner(node: Node) -> None:
+    """The leader promotes learners in pairs, which would leave an even number of peers one voter short."""
+    replica, count = node.replica, len(node.config.node.others) + 1
+    if replica is None or not replica.leads or count % 2 or not node.config.raft.auto_promote:
+        return
+    configuration = replica.raft.configuration
+    if len(configuration.voters) == count - 1:
+        for learner in filter(replica.membership.has_caught_up, configuration.learners[:1]):
+            with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
+                await node.member_promote(learner)
+
+
+def _empty_beside_backups(config: Config) -> NeumannError:
+    own, repository = config.node, config.backup.protect
+    remedy = "pass restore_if_missing=True to restore the latest state"
+    if own.others:
+        restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
+        remedy = f"stop this instance, run neumann.Repository({repository!r}).{restore}, and start it again"
+    return RefusedByState(
+        f"{own.data_dir} is empty, but {repository} has backups",
+        remedy=f"{remedy}; a new store needs another location for protect",
+    )
+
+
+def _as_ours(error: Exception) -> NeumannError:
+    if isinstance(error, InUse):
+        explain_lock(error)
+    if isinstance(error, NeumannError):
+        return error
+    if isinstance(error, OSError):
+        return StorageFailed(f"{error.filename or 'the node process'}: {error.strerror or error}")
+    log.error("the node process failed", exc_info=error)
+    return NeumannError(f"the node process failed: {error!r}")

@@ -1,0 +1,95 @@
+"""Applications that embed a store, as real processes."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.ports import free_ports
+
+_APP = """
+import json, sys
+import neumann.sync
+from neumann.errors import NeumannError
+
+def report(run):
+    try:
+        print(json.dumps({"result": run()}), flush=True)
+    except NeumannError as error:
+        print(json.dumps({"error": error.code, "text": str(error)}), flush=True)
+
+def start():
+    global db
+    db = neumann.sync.open(sys.argv[1], **json.loads(sys.argv[2])).__enter__()
+
+report(start)
+for line in sys.stdin:
+    report(lambda: eval(line))
+"""
+
+
+class App:
+    """A program with an open store `db`, which evaluates expressions. It never closes the store itself."""
+
+    def __init__(self, data, *, before="", **settings):
+        command = [sys.executable, "-c", before + _APP, str(data), json.dumps(settings, default=str)]
+        self.data = Path(data)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.communicate()
+
+    def reply(self):
+        return json.loads(self.process.stdout.readline())
+
+    def opened(self):
+        assert self.reply() == {"result": None}
+        return self
+
+    def send(self, expression):
+        self.process.stdin.write(f"{expression}\n")
+        self.process.stdin.flush()
+
+    def __call__(self, expression):
+        self.send(expression)
+        reply = self.reply()
+        assert "error" not in reply, reply
+        return reply["result"]
+
+
+def cluster_settings(*names):
+    """Node id -> the settings of that member."""
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
+    return {name: {"node_id": name, "listen": peers[name], "peers": peers} for name in names}
+
+
+def node_pid(data):
+    """The process that last locked the directory; 0 while it is writing its id."""
+    return int((Path(data) / "lock").read_text() or 0)
+
+
+def is_running(data):
+    """Whether a node process exists for this directory."""
+    with contextlib.suppress(FileNotFoundError), open(Path(data) / ".run/node.lock") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def until(condition, what, timeout_s=60):
+    deadline = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.02)
+    return result

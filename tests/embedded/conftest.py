@@ -1,0 +1,12 @@
+"""No test may leave a node process running."""
+
+import pytest
+
+from tests.embedded.apps import is_running, until
+
+
+@pytest.fixture(autouse=True)
+def no_node_process_is_left(tmp_path):
+    yield
+    directories = [run.parent for run in tmp_path.rglob(".run")]
+    until(lambda: not any(map(is_running, directories)), "all node processes have stopped")

@@ -1,0 +1,311 @@
+"""A store with a node process: several applications on one directory, and clusters of applications."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import signal
+import socket
+import stat
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
+from tests.embedded.apps import App, cluster_settings, is_running, node_pid, until
+from tests.embedded.test_in_process import run
+from tests.ports import free_ports
+from tests.procedures.cluster import Cluster
+
+COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
+
+
+def test_both_functions_take_the_same_arguments():
+    assert inspect.signature(neumann.open).parameters == inspect.signature(neumann.sync.open).parameters
+
+
+async def test_a_shared_store_from_open_to_close(tmp_path, monkeypatch):
+    monkeypatch.setenv("NEUMANN_NODE__LISTEN", "ignored")
+    data = tmp_path / ("long" * 40)  # more than a socket's path can have
+    db = await neumann.open(data, shared=True)
+
+    async def in_another_loop():
+        row = await db.get("t", "k")
+        await neumann.Client.close(db)  # only the connection of this loop
+        return row
+
+    await db.put("t", "k", 1)
+    async with db.lock("job"):
+        assert await asyncio.to_thread(asyncio.run, in_another_loop()) == await db.get("t", "k")
+    assert (await db.snapshot())["index"] > 0
+    assert node_pid(data) != os.getpid()
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (data / ".run", *data.glob(".run/*"))}
+    assert modes.pop(".run") == 0o700 and set(modes.values()) == {0o600}
+    await db.close()
+    with pytest.raises(Unavailable):
+        await db.get("t", "k")
+    await db.close()
+    async with neumann.open(data) as plain:  # the directory is free when close returns
+        assert isinstance(plain, neumann.EmbeddedStore) and (await plain.get("t", "k")).value == 1
+
+
+async def test_an_in_process_store_opens_without_with(tmp_path):
+    db = await neumann.open(tmp_path)
+    await db.ready()
+    await db.put("t", "k", 1)
+    for shared in (None, True):
+        with pytest.raises(InUse, match="shared=True"):
+            await neumann.open(tmp_path, shared=shared)
+    await db.close()
+
+
+@pytest.mark.parametrize("shared", [None, True])
+def test_a_store_that_is_never_closed_stops_with_its_program(tmp_path, shared):
+    code = (
+        f"import neumann.sync, sys; db = neumann.sync.open(sys.argv[1], shared={shared}); db.put('t', 'k', 1)"
+    )
+    assert run(code, tmp_path).stderr == ""
+    with neumann.sync.open(tmp_path, shared=False) as db:
+        assert db.get("t", "k").value == 1
+
+
+def test_plain_open_loads_no_server_code(tmp_path):
+    code = "import neumann.sync, sys; neumann.sync.open(sys.argv[1]).put('t', 'k', 1); print(*sys.modules)"
+    loaded = set(run(code, tmp_path).stdout.split())
+    assert not loaded & {"neumann.server", "neumann.env.attachment", "aiohttp", "click", "botocore"}
+    assert not (tmp_path / ".run").exists()
+
+
+def test_workers_share_a_store_while_any_of_them_dies(tmp_path):
+    with ExitStack() as stack:
+        apps = [stack.enter_context(App(tmp_path, shared=True)) for _ in range(3)]
+        for app in apps:
+            app.opened()
+        for app in apps:
+            app.send(COUNT.format(60))
+        with neumann.sync.open(tmp_path) as script:  # attaches, although it names no setting
+            until(lambda: (row := script.get("t", "n")) and row.value > 20, "the workers count")
+            os.kill(node_pid(tmp_path), signal.SIGKILL)
+            assert sorted(n for app in apps for n in app.reply()["result"]) == list(range(1, 181))
+            assert script.get("t", "n").value == 180
+        second = node_pid(tmp_path)
+        for app in apps[:2]:
+            app.process.kill()
+        assert apps[2](COUNT.format(1)) == [181] and node_pid(tmp_path) == second
+        os.kill(second, signal.SIGKILL)
+        until(lambda: node_pid(tmp_path) not in (0, second), "an idle application has restarted the node")
+    until(lambda: not is_running(tmp_path), "the node process has stopped", timeout_s=20)
+
+
+FORKS = """
+import os, sys, neumann.sync
+db = neumann.sync.open(sys.argv[1], shared=True)
+db.put("t", "parent", 1)
+if (child := os.fork()) == 0:
+    db.put("t", "child", 1)
+    sys.exit()
+assert os.waitpid(child, 0)[1] == 0
+print([row.key for row in db.scan("t")], flush=True)
+wait, go = os.pipe()
+if (idle := os.fork()) == 0:
+    os.read(wait, 1)
+    db.put("t", "after the parent", 1)
+    sys.exit()
+db.close()
+with neumann.sync.open(sys.argv[1], shared=False):
+    pass
+os.write(go, b"x")
+assert os.waitpid(idle, 0)[1] == 0
+"""
+
+
+def test_forked_children_attach_only_when_they_use_the_store(tmp_path):
+    done = run(FORKS, tmp_path)
+    assert (done.stdout, done.stderr) == ("['child', 'parent']\n", "")
+    with neumann.sync.open(tmp_path) as db:
+        assert db.get("t", "after the parent") is not None
+
+
+def test_the_newest_settings_win_while_their_application_runs(tmp_path):
+    def accepts_large():
+        try:
+            return bool(old.put("t", "large", b"x" * 2000))
+        except TooLarge:
+            return False
+
+    with neumann.sync.open(tmp_path, shared=True, value_bytes_max=1000) as old:
+        first = node_pid(tmp_path)
+        with neumann.sync.open(tmp_path, shared=True):
+            assert node_pid(tmp_path) == first and not accepts_large()
+        with pytest.raises(InUse), neumann.sync.open(tmp_path, value_bytes_max=5000):
+            pass
+        with neumann.sync.open(tmp_path, shared=True, value_bytes_max=5000):
+            assert accepts_large()
+            os.kill(node_pid(tmp_path), signal.SIGKILL)  # both race to restart it
+            until(accepts_large, "the new settings apply again")
+            settled = node_pid(tmp_path)
+            assert all(accepts_large() for _ in range(20)) and node_pid(tmp_path) == settled
+        assert not accepts_large()
+        with pytest.raises(Unavailable):
+            neumann.sync.open(tmp_path, shared=True, node_id="other", value_bytes_max=5000)
+        assert not accepts_large()
+
+
+def test_another_release_replaces_the_node_process(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True) as old:
+        first = node_pid(tmp_path)
+        with App(tmp_path, before="import neumann; neumann.__version__ = '9'", shared=True) as new:
+            new.opened()("db.put('t', 'k', 1)")
+            assert node_pid(tmp_path) != first and old.get("t", "k").value == 1
+            new("db.close()")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"peers": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, "node_id": "a"},
+        {"peers": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, "listen": "127.0.0.1:1"},
+        {"peers": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}, "listen": "127.0.0.1:1", "node_id": "c"},
+        {"peers": {"a": "127.0.0.1:1", "b": "no address"}, "listen": "127.0.0.1:1", "node_id": "a"},
+        {
+            "peers": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"},
+            "listen": "127.0.0.1:1",
+            "node_id": "a",
+            "protect": "backups",
+            "restore_if_missing": True,
+        },
+        {"listen": "192.0.2.1:7878"},
+        {"listen": "127.0.0.1:1", "shared": False},
+        {"advertise": "127.0.0.1:1"},
+        {"restore_if_missing": True},
+        {"protect": "s3:/backups"},
+        {"protect": "backups", "archive_command": "cp %p /archive/%f"},
+        {"backup_every": "1h"},
+        {"insecure": True},
+        {"shared": "no"},
+        {"data_dir": "elsewhere"},
+        {"wait_s": -1},
+        {"timeout_s": 0},
+    ],
+)
+def test_a_refused_setting_changes_nothing(tmp_path, monkeypatch, settings):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(BadInput):
+        neumann.sync.open("data", **settings)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_missing_extra_names_the_pip_command(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    with pytest.raises(NeumannError) as missing:
+        neumann.open(tmp_path / "data", admin_listen="127.0.0.1:1")
+    assert missing.value.remedy == "pip install 'neumann[server]'"
+
+
+def test_a_failed_start_raises_the_error_of_the_node(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(InUse):
+        neumann.sync.open(tmp_path / "a", listen=f"127.0.0.1:{taken.getsockname()[1]}")
+    with pytest.raises(ConfigError):
+        neumann.sync.open(
+            tmp_path / "a", listen=f"127.0.0.1:{free_ports(1)[0]}", token_file=tmp_path / "none"
+        )
+    (tmp_path / "file").touch()
+    with pytest.raises(NeumannError):
+        neumann.sync.open(tmp_path / "file", shared=True)
+
+
+def test_a_node_process_that_crashes_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr("neumann.shared.store._PROCESS", "neumann.missing")
+    with pytest.raises(NeumannError, match="ModuleNotFoundError"):
+        neumann.sync.open(tmp_path, shared=True)
+
+
+def test_the_log_of_the_node_reaches_the_application(tmp_path, caplog):
+    with caplog.at_level(logging.INFO, "neumann"), neumann.sync.open(tmp_path, shared=True):
+        assert any(record.name == "neumann.node.host" for record in caplog.records)
+
+
+def test_a_cluster_of_applications_and_a_server(tmp_path):
+    with Cluster(tmp_path / "servers", ids=("c",)) as servers, ExitStack() as stack:
+        server, settings = servers["c"], cluster_settings("a", "b")
+        peers = settings["a"]["peers"]
+        peers["c"] = server.address
+        server.write_config(peers, {})
+        a = stack.enter_context(App(tmp_path / "a", **settings["a"], wait_s=0, timeout_s=0.5)).opened()
+        for call in ("db.ready(0.2)", "db.put('t', 'early', 1)"):
+            a.send(call)
+            assert a.reply()["error"] == "unavailable"
+        server.start("--bootstrap")
+        b = stack.enter_context(neumann.sync.open(tmp_path / "b", **settings["b"]))
+        assert len([one for one in server_status(server)["members"] if one["role"] != "learner"]) >= 2
+        servers.wait_voters(3)
+        before = server.status()
+        assert before["leader"] == "a"
+        # sleep through ctypes.PyDLL keeps the GIL
+        a.send("__import__('ctypes').PyDLL(None).sleep(2)")
+        b.put("t", "k", 1)
+        a.reply()
+        assert a("db.get('t', 'k').value") == 1 and b.get("t", "early") is None
+        assert server.status()["term"] == before["term"]
+        a("db.close()")
+        assert server.status()["leader"] in ("b", "c")
+        b.put("t", "k", 2)
+    with pytest.raises(ConfigError):
+        neumann.sync.open(tmp_path / "b", node_id="b", listen=settings["b"]["listen"])
+
+
+def server_status(server):
+    return until(lambda: server.serves() and server.status(), "the server has joined")
+
+
+async def test_a_single_store_grows_into_a_cluster_of_two(tmp_path):
+    async with neumann.open(tmp_path / "a", node_id="a") as db:
+        await db.put("t", "k", 1)
+    settings = cluster_settings("a", "b")
+    with pytest.raises(Unavailable, match="start b"):
+        await neumann.open(tmp_path / "a", **settings["a"], wait_s=0.5)
+    async with AsyncExitStack() as stack:
+        opening = [
+            stack.enter_async_context(neumann.open(tmp_path / name, **settings[name])) for name in "ab"
+        ]
+        a, b = await asyncio.gather(*opening)
+        await a.put("t", "k", 2)
+        assert (await b.get("t", "k")).value == 2
+
+
+def test_threads_open_one_directory_at_the_same_time(tmp_path):
+    def work(number):
+        with neumann.sync.open(tmp_path, shared=True) as db:
+            return db.put("t", str(number), number)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(work, range(8)))) == 8
+
+
+LIKE_WINDOWS = """
+import asyncio, os, socket, ssl, subprocess, sys, sysconfig, time, uuid
+sys.platform = "win32"
+sys.modules.update(dict.fromkeys(("fcntl", "resource", "uvloop", "pwd", "grp")))
+del os.register_at_fork, os.fork, os.O_NOFOLLOW, os.O_CLOEXEC, time.clock_gettime_ns, time.CLOCK_MONOTONIC
+del time.CLOCK_BOOTTIME, socket.TCP_USER_TIMEOUT
+import neumann.sync
+with neumann.sync.connect(sys.argv[1]) as db:
+    with db.lock("job"):
+        print(db.update("t", "k", lambda old: 1))
+try:
+    neumann.sync.open("data")
+except neumann.NeumannError as error:
+    print(error.message)
+"""
+
+
+def test_without_the_modules_that_windows_lacks(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with neumann.sync.open(tmp_path, listen=address):
+        assert run(LIKE_WINDOWS, address).stdout == "1\nneumann.open needs Linux or macOS\n"
