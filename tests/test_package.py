@@ -15,7 +15,7 @@ from neumann import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 
-DATA = {"neumann/py.typed", *(f"neumann/server/page.{kind}" for kind in ("html", "css", "js"))}
+DATA = {"neumann/py.typed", *(str(path.relative_to(ROOT)) for path in ROOT.glob("neumann/server/console/*"))}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

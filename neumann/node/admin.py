@@ -218,7 +218,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
             report = status.cluster_status(host.replica) | down
     for part in admin.status_parts:
         report |= part()
-    return report
+    return report | {"served_by": host.config.node.id}  # `node_id` is the leader's
 
 
 @operation("cluster_info", "metrics", "GET /admin/cluster")

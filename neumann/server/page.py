@@ -1,7 +1,7 @@
-"""GET /: one page to look at, for people.
+"""GET /: the web console.
 
-It shows what the routes under /admin answer, and asks them itself, so it needs no token. page.html, page.css
-and page.js are sent as one document: during an upgrade no browser mixes those of two releases.
+The page holds no data and so needs no token: its scripts request everything with the user's token. The files
+of console/ are sent as one document, so that no browser mixes those of two releases during an upgrade.
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ from neumann.server.http import Answer
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
+_SCRIPTS = ("common.js", "timeline.js", "data.js", "overview.js")
+"""They form one module, in this order."""
+
 
 class PageRoutes:
     """The handler of the page."""
 
     def __init__(self) -> None:
-        page, style, script = (_read(f"page.{kind}") for kind in ("html", "css", "js"))
-        self._document = page.replace("/* page.css */", style).replace("/* page.js */", script).encode()
+        style, script = _read("style.css"), "".join(map(_read, _SCRIPTS))
+        page = _read("index.html").replace("/* style */", style).replace("/* scripts */", script)
+        self._document = page.encode()
         self._policy = (
             f"default-src 'none'; style-src {_hash_of(style)}; script-src {_hash_of(script)}; "
             "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -29,15 +33,15 @@ class PageRoutes:
 
     @route("GET", "/", "anybody", answers=HTML)
     async def get_page(self, request: Request, inputs: Inputs) -> Answer:
-        """A page for the browser: members, rates, and to which moments one can go back."""
+        """The web console: status, recovery timeline, backups and a read-only view of the data."""
         headers = {"Content-Security-Policy": self._policy}
         return Answer(self._document, "text/html; charset=utf-8", headers=headers)
 
 
 def _read(name: str) -> str:
-    return files("neumann.server").joinpath(name).read_text(encoding="utf-8")
+    return files("neumann.server").joinpath("console").joinpath(name).read_text(encoding="utf-8")
 
 
 def _hash_of(part: str) -> str:
-    """How a policy names the only style or script that may be used."""
+    """The Content-Security-Policy source that allows exactly this style or script."""
     return f"'sha256-{b64encode(sha256(part.encode()).digest()).decode()}'"

@@ -488,7 +488,7 @@ def test_a_held_lock_never_comes_back_as_a_permanent_row(ask, db):
     with db.lock("nightly", ttl=30):
         line = json.loads(ask("export", "locks").out)
     assert 0 < line["expires_in"] <= 30
-    del line["expires_in"]  # as earlier releases export it
+    line = {"table": "locks", "key": "nightly", "value": {}}  # as earlier releases export it
     assert ask("import", "-", stdin=json.dumps(line).encode()).code == 1
     assert db.get("locks", "nightly") is None
 

@@ -39,7 +39,7 @@ class Browser:
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         options = {"browserName": "chrome", "goog:chromeOptions": {"args": flags}}
         self._path = ""
-        self._until(lambda: self._ask("GET", "/status")["ready"])
+        self.until(lambda: self._ask("GET", "/status")["ready"])
         session = self._ask("POST", "/session", {"capabilities": {"alwaysMatch": options}})
         self._path = f"/session/{session['sessionId']}"
 
@@ -63,7 +63,8 @@ class Browser:
         return value
 
     @staticmethod
-    def _until(holds: Any) -> Any:
+    def until(holds: Any) -> Any:
+        """The first true result of this function."""
         deadline = time.monotonic() + _WAIT_S
         while True:
             try:
@@ -85,7 +86,7 @@ class Browser:
     def wait(self, expression: str) -> Any:
         """The value of this expression in the page, once it is true."""
         try:
-            return self._until(lambda: self.run(f"return {expression}"))
+            return self.until(lambda: self.run(f"return {expression}"))
         except AssertionError as error:
             raise AssertionError(f"{expression} in: {self.run('return document.body.innerText')}") from error
 
@@ -116,6 +117,11 @@ class Browser:
         self._devtools("Emulation.setEmulatedMedia", features=features)
         self.run("return new Promise(done => requestAnimationFrame(() => setTimeout(done, 1100)))")
         path.write_bytes(base64.b64decode(self._ask("GET", "/screenshot")))
+
+    def clipboard(self) -> str:
+        """The text that was copied last."""
+        self._devtools("Browser.grantPermissions", permissions=["clipboardReadWrite"])
+        return str(self.run("return navigator.clipboard.readText()"))
 
     def resize(self, width: int, height: int) -> None:
         """Give the page this size, as on a telephone or on a wall."""

@@ -1,15 +1,20 @@
-"""GET / in a real browser, on a real cluster."""
+"""The web console in a real browser, on a real cluster."""
 
 from __future__ import annotations
 
+import json
 import os
 import threading
+import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import combinations
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
+from neumann import __version__
 from tests.procedures.cluster import BIN, Cluster, must
 from tests.server.browser import Browser
 
@@ -178,3 +183,179 @@ def test_it_asks_for_the_token(browser: Browser, tmp_path: Path) -> None:
         assert TOKEN not in browser.run("return location.href + document.cookie")
         browser.open(member.admin_url)
         browser.wait("!main.hidden")
+
+
+def texts(browser, selector):
+    return browser.run(
+        "return [...document.querySelectorAll(arguments[0])].map(one => one.innerText)", selector
+    )
+
+
+def boxes(browser, selector):
+    script = (
+        "return [...document.querySelectorAll(arguments[0])].map(one => one.getBoundingClientRect().toJSON())"
+    )
+    return browser.run(script, selector)
+
+
+def test_the_header_names_version_cluster_and_the_node_that_was_asked(browser, cluster):
+    follower = next(member for member in cluster.members if member is not cluster.leader())
+    show(browser, follower.admin_url)
+    [header] = texts(browser, "header")
+    for part in ("neumann", __version__, follower.status()["cluster_id"][:8], f"node {follower.id}"):
+        assert part in header
+
+
+def test_a_remedy_can_be_copied_and_run(browser, tmp_path):
+    with Cluster(tmp_path, ("n1",)) as waiting:
+        [member] = waiting.members
+        member.start()  # without --bootstrap
+        browser.until(lambda: member.request("GET", "/health/live").status == 200)
+        browser.open(member.admin_url)
+        browser.wait("verdict.innerText == 'DOWN' && document.querySelector('#remedy-commands pre')")
+        assert texts(browser, "#reason") == [member.status()["reason"]]
+        browser.click("#remedy-commands .copy")
+        browser.wait("document.querySelector('#remedy-commands .copy').innerText == 'Copied'")
+        command = browser.clipboard()
+        assert command.startswith("neumann-admin init-cluster")
+        member.stop()
+        must(["bash", "-c", f"{BIN}/{command} --yes"], member.environ)
+        waiting.start()
+
+
+@pytest.fixture(scope="module")
+def faulty(tmp_path_factory):
+    """A node whose repository has a gap between two backups, a gap at its end, a failed check of a corrupt
+    backup, and restore points close together."""
+    root = tmp_path_factory.mktemp("faulty")
+    repo = root / "repo"
+    (repo / "wal").mkdir(parents=True)
+    sections = {"wal": {"archive_command": f"cp %p {repo}/wal/%f"}, "backup": {"repo": str(repo)}}
+    with Cluster(root, ("n1",), sections) as cluster:
+        [member] = cluster.members
+        cluster.start("--bootstrap")
+
+        def segment():
+            member.must_request("PUT", "/kv/t/k", time.time())
+            member.must_request("POST", "/admin/archive/flush")
+            return max((repo / "wal").glob("*.wal"))
+
+        for number in range(5):
+            member.must_request("POST", "/admin/restore-points", {"name": f"point-{number}"})
+        segment()
+        member.must_admin("backup-create")
+        shared = {path.name for path in repo.glob("snapshots/*/*.table")}
+        segment()
+        lost = [segment()]
+        segment()
+        member.must_admin("backup-create", "--name", "after <b>the</b> gap")
+        segment()
+        lost.append(segment())
+        segment()
+        for path in lost:
+            path.unlink()
+        table = next(path for path in repo.glob("snapshots/*/*.table") if path.name not in shared)
+        table.write_bytes(bytes(table.stat().st_size))
+        assert member.admin("backup-verify", "latest").code
+        yield member
+
+
+def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty):
+    browser.open(faulty.admin_url)
+    browser.wait("document.querySelectorAll('#picture .gap').length == 2")
+    between, last = boxes(browser, "#picture .gap")
+    first, second = boxes(browser, "#picture .window")
+    assert first["left"] < between["left"] < second["left"] + 3 and between["right"] < last["right"]
+    assert second["right"] <= last["right"], "nothing after the last gap can be restored"
+    browser.click("#picture .gap")
+    assert texts(browser, "#obstacle") != [""] and browser.run("return how.hidden")
+
+
+@pytest.mark.parametrize("width", [360, 1200])
+def test_markers_do_not_overlap_and_the_legend_has_them_all(browser, faulty, width):
+    browser.resize(width, 900)
+    browser.open(faulty.admin_url)
+    browser.wait("document.querySelector('#picture .failed, #picture .bad')")
+    for a, b in combinations(boxes(browser, "#picture .mark"), 2):
+        assert (
+            a["right"] <= b["left"]
+            or b["right"] <= a["left"]
+            or a["bottom"] <= b["top"]
+            or b["bottom"] <= a["top"]
+        )
+    classes = "return [...document.querySelectorAll(arguments[0])].flatMap(one => [...one.classList])"
+    drawn = set(browser.run(classes, "#picture *")) - {"mark", "bad", "tick", "label"}
+    assert drawn <= set(browser.run(classes, "#legend *"))
+    assert browser.run("return document.documentElement.scrollWidth") <= width
+    if width == 360:
+        browser.run("span.value = 86400; span.onchange()")  # all five restore points are on one pixel
+        browser.click("#picture .group")
+        browser.click("#nearby button")
+        assert browser.run("return command.innerText").endswith("--until-name point-0")
+
+
+def test_the_table_of_backups(browser, faulty):
+    browser.open(faulty.admin_url)
+    browser.wait("document.querySelectorAll('#backups tr').length == 2")
+    corrupt, intact = texts(browser, "#backups tr")
+    assert "after <b>the</b> gap" in corrupt and "corrupt" in corrupt and "corrupt" not in intact
+    browser.click("#backups button")
+    assert browser.run("return how.hidden")
+    browser.click("#backups tr:last-child button")
+    must(["bash", "-c", f"{BIN}/{browser.run('return command.innerText')} --dry-run"], faulty.environ)
+
+
+def test_stored_text_stays_text(browser, cluster):
+    member, markup = cluster.members[0], "<img src=x onerror=alert(1)>"
+    value = {markup: markup, "exact": 2**64 - 1, "reversed": "\u202egpj.exe"}
+    rows = [{"table": markup, "key": f"{markup}/{n:02}", "value": value} for n in range(60)]
+    member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
+    browser.open(f"{member.admin_url}/#data")
+    browser.wait("document.querySelectorAll('#rows tr').length == 50")
+    assert texts(browser, "#tables button")[0] == markup
+    key, shown, *_ = texts(browser, "#rows td")
+    assert key == f"{markup}/00" and json.loads(shown) == value and shown.isascii()
+    browser.click("#next")
+    browser.wait("document.querySelectorAll('#rows tr').length == 10 && next.disabled")
+    browser.type("#prefix", f"{markup}/07\ue007")
+    browser.wait("document.querySelectorAll('#rows tr').length == 1")
+    browser.click("#rows button")
+    assert json.loads(texts(browser, "#detail-text")[0]) == value
+    browser.click("#detail button")
+    browser.type("#sql", f'SELECT "{markup}", 9007199254740993 AS n FROM "{markup}" LIMIT 1')
+    browser.click("#sql-form button")
+    browser.wait("columns.cells.length == 2")
+    assert texts(browser, "#columns th, #rows td") == [markup, "n", markup, "9007199254740993"]
+    assert browser.run("return document.images.length") == 0
+    browser.run("sql.value = arguments[0]", f'DELETE FROM "{markup}"')
+    browser.click("#sql-form button")
+    browser.wait("document.getElementById('rows-error').innerText")
+    assert len(member.must_request("GET", f"/kv/{quote(markup)}")["rows"]) == 60
+
+
+def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
+    tokens = tmp_path / "tokens"
+    made = {
+        role: must([BIN / "neumann-admin", "token-create", role, role, "--tokens-file", tokens]).split()[1]
+        for role in ("metrics", "read", "operate")
+    }
+    with Cluster(tmp_path, ("n1",), {"security": {"tokens_file": str(tokens)}}) as guarded:
+        [member] = guarded.members
+        member.start("--bootstrap")
+        guarded.wait_serving()
+        (tmp_path / "token").write_text(made["operate"])
+        member.must_admin("put", "salaries", "ann", "4711", "--token-file", tmp_path / "token")
+        browser.open(f"{member.admin_url}/#data")
+        browser.wait("!login.hidden")
+        browser.type("#token", made["metrics"] + "\ue007")
+        browser.wait("document.getElementById('tables-note').innerText")
+        assert "salaries" not in browser.run("return document.body.textContent")
+        browser.wait("!logout.hidden")
+        browser.click("#logout")
+        browser.wait("!login.hidden")
+        browser.type("#token", made["read"] + "\ue007")
+        browser.wait("rows.innerText.includes('4711')")
+        browser.click("a[href='#overview']")
+        browser.wait("snapshot.checkVisibility()")
+        browser.click("#snapshot")
+        browser.wait("done.className == 'trouble' && !main.hidden")

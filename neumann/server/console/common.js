@@ -1,0 +1,81 @@
+// Requests, formatting and DOM helpers. Text from the node only ever goes into textContent, never into markup.
+
+const UNITS = [[86400e3, "d"], [3600e3, "h"], [60e3, "min"], [1000, "s"]];
+const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
+
+let token = sessionStorage.getItem("neumann-token") ?? "";
+let now = Date.now(); // the node's clock
+let status = {}, listing = null; // the latest responses of /admin/status and /admin/backups
+
+const at = (id) => document.getElementById(id);
+const count = (number) => (number == null ? "-" : Math.round(number).toLocaleString("en"));
+const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN); // a Date has no nanoseconds
+const utc = (time) => new Date(time).toISOString().replace(/\.\d+/, "");
+const ago = (time) => `${duration(now - ms(time))} ago`;
+const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
+const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
+// Control characters would hide or reorder what follows them.
+const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "\\n" : escaped(found)));
+
+function duration(time) {
+  const [size, unit] = UNITS.find(([size]) => time >= size) ?? UNITS.at(-1);
+  return `${time < size ? "<1" : Math.floor(time / size)} ${unit}`;
+}
+
+function bytes(number) {
+  if (number == null) return "-";
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, number)) / 3)), value = number / 1000 ** power;
+  return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "KB", "MB", "GB", "TB"][power]}`;
+}
+
+function element(name, properties, ...children) {
+  const made = Object.assign(document.createElement(name), properties);
+  made.append(...children);
+  return made;
+}
+
+const button = (text, onclick) => element("button", { type: "button", onclick }, text);
+
+// These two change the page only where it differs, which keeps selections, focus and screen readers in place.
+function put(target, text) {
+  if (target.textContent !== text) target.textContent = text;
+}
+
+function update(target, children) {
+  children.forEach((child, number) => {
+    const old = target.children[number];
+    if (!old) target.append(child);
+    else if (old.isEqualNode(child)) old.onclick = child.onclick;
+    else if (old.tagName === "TR") update(old, [...child.children]);
+    else old.replaceWith(child);
+  });
+  while (target.children.length > children.length) target.lastElementChild.remove();
+}
+
+// A cell is [text or element, class].
+function fill(body, rows) {
+  const cell = ([content, className = ""]) => element("td", { className }, content);
+  update(body, rows.map((cells) => element("tr", {}, ...cells.map(cell))));
+}
+
+async function request(path, body, reviver) {
+  const options = { headers: token ? { Authorization: `Bearer ${token}` } : {} };
+  if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
+  const response = await fetch(path, options), text = await response.text();
+  now = Date.parse(response.headers.get("Date")) || Date.now();
+  const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
+  const result = isJson ? JSON.parse(text, reviver) : text;
+  if (response.ok) return result;
+  const message = [result.error, result.remedy].filter(Boolean).join("; ") || `HTTP status ${response.status}`;
+  throw Object.assign(new Error(message), { status: response.status, body: result });
+}
+
+// The clipboard API exists only on HTTPS and localhost; copying a selection works everywhere.
+document.addEventListener("click", async ({ target }) => {
+  if (!target.matches(".copy")) return;
+  const source = target.previousElementSibling;
+  getSelection().selectAllChildren(source);
+  const isCopied = await navigator.clipboard?.writeText(source.textContent).then(() => true, () => false);
+  target.textContent = isCopied || document.execCommand("copy") ? "Copied" : "Press Ctrl+C";
+  setTimeout(() => put(target, "Copy"), 2000);
+});

@@ -1,0 +1,238 @@
+// Polls this node once a second and shows its status. The verdict, its cause and its remedy are the node's.
+
+const LISTING_EVERY_MS = 10_000;
+const MINUTE = 60; // samples
+// A command in a remedy ends at punctuation, or where the sentence continues.
+const PROSE = "on|at|in|to|or|if|is|and|for|then|there|once|with|until|after|first|again|shows|lists|begins";
+const WORD = String.raw`(?:'[^']*'|"[^"]*"|[^\s'"(),;]*[^\s'"(),;.:])+`;
+const COMMAND = new RegExp(String.raw`neumann-admin(?: (?!(?:${PROSE})(?![\w/:=-]))${WORD})+`, "g");
+const UNPROTECTED = "This cluster has no WAL archive. To protect it, set "
+  + '[backup] protect = "s3://backups/neumann" (or a directory, or host:path) on every node.';
+const NO_REPOSITORY = "To see what can be restored, set [backup] repo to the location of the archive.";
+
+let listingDue = 0, lastBackupTime = "", isBackupRequested = false, isPolling = false;
+
+// --- status, members and rates -------------------------------------------------------------------
+
+function showVerdict(kind, verdict, reason, remedy = "") {
+  document.body.className = kind;
+  document.title = `${verdict} - neumann`;
+  put(at("verdict"), verdict);
+  put(at("reason"), reason);
+  const commands = [...new Set(remedy.match(COMMAND))];
+  put(at("remedy"), remedy && `Remedy: ${remedy === commands[0] ? "" : remedy}`);
+  if (at("remedy-commands").dataset.remedy !== remedy) {
+    at("remedy-commands").dataset.remedy = remedy;
+    at("remedy-commands").replaceChildren(...commands.map((command) => element("div", { className: "command" },
+      element("pre", {}, command), element("button", { className: "copy" }, "Copy"))));
+  }
+  const color = encodeURIComponent(getComputedStyle(at("verdict")).color);
+  const icon = `data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 8 8'><circle cx='4' cy='4' r='4' fill='${color}'/></svg>`;
+  if (at("icon").getAttribute("href") !== icon) at("icon").href = icon;
+}
+
+function showStatus() {
+  const { verdict, reason, remedy, cluster_id: cluster, paused, members = [] } = status;
+  showVerdict(verdict, verdict, reason, remedy ?? "");
+  put(at("cluster"), cluster ? `cluster ${cluster.slice(0, 8)}` : "");
+  put(at("node"), status.served_by ? `node ${status.served_by}` : "");
+  at("cluster").title = cluster ?? "";
+  put(at("paused"), paused ? `Writes are paused until ${paused.until}: ${paused.reason || "no reason given"}` : "");
+  fill(at("members"), members.map(({ contact_age_s: age, ...member }) => [
+    [member.node_id],
+    [member.joined ? member.role : `${member.role}, not joined`],
+    [count(member.lag_entries), "number"],
+    [age == null ? "-" : age < 2 ? "now" : `${duration(age * 1000)} ago`, age < 5 ? "number" : "number trouble"],
+    [bytes(member.free_bytes), "number"],
+    [member.address, "mono spare"],
+  ]));
+}
+
+class Rate {
+  samples = [];
+
+  constructor(name) {
+    this.name = name;
+  }
+
+  // `total` restarts whenever `epoch` changes: with a new timeline, or a new process.
+  show(total, epoch) {
+    const last = this.last;
+    this.last = { total, epoch, at: performance.now() };
+    if (!last || last.epoch !== epoch || total < last.total) return;
+    const rate = ((total - last.total) * 1000) / (this.last.at - last.at);
+    this.samples = [...this.samples, rate].slice(-MINUTE);
+    put(at(this.name), count(rate));
+    const most = Math.max(1, ...this.samples), left = MINUTE - this.samples.length;
+    const points = this.samples.map((one, i) => `${((left + i) * 144) / MINUTE} ${26 - (24 * one) / most}`);
+    at(`${this.name}-minute`).setAttribute("d", `M${points.join("L")}`);
+  }
+}
+const writes = new Rate("writes"), reads = new Rate("reads");
+
+// --- recovery and backups ------------------------------------------------------------------------
+
+function showRecovery() {
+  const { protection, archive } = status, { recoverable_until: until, recoverable_age_s: age } = archive;
+  const problems = [
+    ...(protection?.problems.map((problem) => problem.cause) ?? [archive.trouble]), ...(listing?.wrong ?? [])];
+  put(at("reach"), [
+    !archive.on && !protection && UNPROTECTED,
+    until && `WAL archived up to ${utc(ms(until))}.`,
+    until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
+  ].filter(Boolean).join(" "));
+  update(at("trouble"), [...new Set(problems)].filter(Boolean).map((problem) => element("li", {}, problem)));
+  at("backup-now").disabled = !protection;
+  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup.";
+  at("history").hidden = at("span").hidden = !listing?.lines.length;
+  draw();
+}
+
+function showBackups() {
+  const backups = listing?.backups ?? [];
+  const select = (id) => {
+    const backup = listing.backups.find((each) => each.id === id);
+    const line = listing.lines.find((each) => each.timeline === backup.timeline);
+    if (!line) return;
+    choose(line, backupMark({ ...backup, time: backup.time ?? line.made }));
+    at("there").scrollIntoView({ block: "center" });
+  };
+  put(at("repo"), listing?.repo ?? "");
+  put(at("no-backups"), listing && !backups.length ? "No backups yet." : "");
+  at("backups-table").hidden = !backups.length;
+  fill(at("backups"), backups.map(({ id, name, time, rows, damage, verified, pinned, goes, why, ...backup }) => [
+    [button(name ? `${visible(name)} (${id})` : id, () => select(id))],
+    [time ? utc(ms(time)).replace("T", " ").replace("Z", " UTC") : "-"],
+    [count(rows), "number spare"],
+    [bytes(backup.bytes), "number spare"],
+    damage ? ["corrupt", "trouble"] : verified ? [`verified ${ago(verified)}`, "good"] : ["not verified"],
+    [pinned ? `pinned${pinned.until ? ` until ${pinned.until}` : ""}` : goes ? "expires next" : why, "retention spare"],
+  ]));
+}
+
+// The leader takes and verifies backups in the background, and reports the outcome in the status.
+function noticeBackup() {
+  const last = status.protection?.last_backup;
+  if (!last || last.time === lastBackupTime) return;
+  lastBackupTime = last.time;
+  if (listingDue < Infinity) listingDue = 0;
+  if (!isBackupRequested) return;
+  isBackupRequested = false;
+  at("done").className = last.error ? "trouble" : "";
+  put(at("done"), last.error ? `the backup failed: ${last.error}` : `backup ${last.backup} is complete`);
+}
+
+// Listing a large or remote repository is slow. Nothing waits for it, and a slow one is listed less often.
+async function refreshListing() {
+  const started = performance.now();
+  listingDue = Infinity;
+  let missing = "";
+  try {
+    listing = await request("/admin/backups");
+    if (listing.repo) listEvents();
+    else [listing, missing] = [null, status.archive?.on ? NO_REPOSITORY : ""];
+  } catch (error) {
+    if (error.status === 401 || !error.status) {
+      listingDue = 0; // the next poll gets the same error, and shows it
+      return;
+    }
+    [listing, missing] = [null, `The repository cannot be listed: ${error.message}`];
+  }
+  listingDue = Math.min(listingDue, started + Math.max(LISTING_EVERY_MS, 5 * (performance.now() - started)));
+  put(at("missing"), missing);
+  showBackups();
+  if (status.members) showRecovery();
+}
+
+// --- polling -------------------------------------------------------------------------------------
+
+async function refresh() {
+  status = await request("/admin/status");
+  showStatus();
+  const wasHidden = at("main").hidden;
+  at("main").hidden = at("tabs").hidden = !status.members; // a node that has not joined knows only its reason
+  if (wasHidden) showView();
+  const metrics = await request("/metrics"), started = /^process_start_time_seconds .+$/m.exec(metrics)?.[0];
+  put(at("version"), /^neumann_build_info\{.*version="(.+?)"/m.exec(metrics)?.[1] ?? "");
+  if (!status.members) return;
+  const gets = [...metrics.matchAll(/^neumann_get_seconds_count\{.*\} (.+)$/gm)];
+  writes.show(status.commit_index, status.timeline);
+  reads.show(gets.reduce((sum, [, number]) => sum + Number(number), 0), started);
+  noticeBackup();
+  if (performance.now() >= listingDue) refreshListing();
+  showRecovery();
+}
+
+async function poll() {
+  if (isPolling || document.hidden || !at("login").hidden) return;
+  isPolling = true;
+  try {
+    await refresh();
+  } catch (error) {
+    if (error.status === 401 || (error.status === 403 && token)) {
+      at("login").hidden = false;
+      at("main").hidden = at("tabs").hidden = true;
+      showVerdict("", "SIGN IN", token ? "needs another token" : "needs a token");
+    } else {
+      const stale = at("main").hidden ? "" : "; the data below is out of date";
+      showVerdict("silent", error.status ? "REFUSED" : "NO RESPONSE", `${error.message}${stale}`);
+    }
+  }
+  at("logout").hidden = !token || !at("login").hidden;
+  isPolling = false;
+}
+
+// --- actions and navigation ----------------------------------------------------------------------
+
+async function act(trigger, path, body, describe) {
+  trigger.disabled = true;
+  at("done").className = "";
+  put(at("done"), "working…");
+  try {
+    put(at("done"), describe(await request(path, body)));
+    listingDue = 0;
+  } catch (error) {
+    at("done").className = "trouble";
+    put(at("done"), error.message);
+  }
+  trigger.disabled = false;
+}
+
+function showView() {
+  const view = location.hash === "#data" ? "#data" : "#overview";
+  for (const link of at("tabs").children) {
+    link.setAttribute("aria-current", link.hash === view);
+    at(`${link.hash.slice(1)}-view`).hidden = link.hash !== view;
+  }
+  if (at("main").hidden) return;
+  if (view === "#data") showTables();
+  else draw();
+}
+
+at("login").onsubmit = (event) => {
+  event.preventDefault();
+  token = at("token").value.trim();
+  sessionStorage.setItem("neumann-token", token);
+  at("login").hidden = true;
+  poll();
+};
+at("logout").onclick = () => {
+  sessionStorage.removeItem("neumann-token");
+  location.reload();
+};
+at("backup-now").onclick = ({ target }) => act(target, "/admin/backup", {},
+  () => {
+    isBackupRequested = true;
+    return "backup requested";
+  });
+at("snapshot").onclick = ({ target }) => act(target, "/admin/snapshot", {}, ({ id }) => `snapshot ${id}`);
+at("flush").onclick = ({ target }) => act(target, "/admin/archive/flush", {},
+  (result) => `the archive has everything up to index ${result.archived_through}`);
+at("point").onsubmit = (event) => {
+  event.preventDefault();
+  act(event.submitter, "/admin/restore-points", { name: at("name").value },
+    ({ time, index }) => `restore point at ${time}, index ${index}`);
+};
+addEventListener("hashchange", showView);
+setInterval(poll, 1000);
+poll();
