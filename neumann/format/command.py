@@ -106,6 +106,22 @@ def unpack_value(packed: bytes) -> Any:
     return msgpack.unpackb(packed, use_list=True, strict_map_key=False, raw=False)
 
 
+def unpack_untrusted(data: bytes, *, use_list: bool = True) -> Any:
+    """One MessagePack value from a client. Raises ValueError or TypeError for anything else."""
+    try:
+        return msgpack.unpackb(
+            data, use_list=use_list, strict_map_key=False, max_array_len=limits.UNCHECKED_ARRAY_MAX
+        )
+    except ValueError:
+        walker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
+    walker.feed(data)
+    try:
+        walker.skip()
+    except msgpack.OutOfData:
+        raise ValueError("incomplete input") from None
+    return msgpack.unpackb(data, use_list=use_list, strict_map_key=False)
+
+
 def put(table: str, key: str, value: bytes, condition: tuple[object, ...] | None = None) -> Command:
     """A put of packed `value`."""
     return PUT, table, key, condition, 0, 0, value
@@ -197,7 +213,7 @@ def with_session(raw: bytes, session: int, serial: int) -> bytes:
 
 def session_of(data: bytes) -> tuple[int, int]:
     """(session, serial) of a command; (0, 0) if it has none or is no command. Decodes nothing else."""
-    unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
+    unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)), max_array_len=7)
     unpacker.feed(data)
     try:
         if unpacker.read_array_header() != 7:
@@ -240,7 +256,7 @@ def decode(data: bytes) -> Command:
     """The seven fields, with their contents unchecked; BadInput or TooLarge if `data` is no such array."""
     _check_size("command", len(data))
     try:
-        command = msgpack.unpackb(data, use_list=False, strict_map_key=False, raw=False)
+        command = unpack_untrusted(data, use_list=False)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
         raise BadInput(f"the command is not one MessagePack value: {error}") from error
     if type(command) is not tuple or len(command) != 7:
@@ -296,7 +312,7 @@ def _is_usual_row(table: object, key: object, value: object, own: Limits) -> boo
     ):
         return False
     try:
-        msgpack.unpackb(value, strict_map_key=False, raw=False)
+        msgpack.unpackb(value, strict_map_key=False, max_array_len=limits.UNCHECKED_ARRAY_MAX)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError):
         return False
     return True
@@ -354,7 +370,7 @@ def _check_value(value: object, own: Limits) -> None:
     if len(value) > own.value_bytes_max:
         raise TooLarge(f"value of {len(value)} bytes; the limit is {own.value_bytes_max}")
     try:
-        msgpack.unpackb(value, strict_map_key=False, raw=False)
+        unpack_untrusted(value)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise BadInput(f"the value is not one MessagePack value: {error}") from error
 

@@ -21,6 +21,10 @@ FRAME_ENTRIES_MAX = 65_536
 RPC_MESSAGE_BYTES_MAX = 32 * 1024 * 1024
 """Checked before anything is decoded. A frame of the largest size fits, with its envelope."""
 
+UNCHECKED_ARRAY_MAX = 256
+"""msgpack allocates an array when it reads its header, so a few nested headers could claim gigabytes. A
+longer array from a client is decoded only after its items are known to be there."""
+
 HTTP_BODY_BYTES_MAX = 16 * 1024 * 1024
 """The largest HTTP request. A command of the largest size fits in as JSON, unless nearly all of it needs
 escapes."""

@@ -22,6 +22,7 @@ from neumann.format import rpc
 from neumann.format.fields import build, checked, make, types_of
 from neumann.format.frame import Frame
 from neumann.format.ids import Timeline
+from neumann.format.limits import UNCHECKED_ARRAY_MAX
 
 
 class VoteRequest(NamedTuple):
@@ -152,7 +153,7 @@ def encode(envelope: Envelope, frames: bytes = b"") -> bytes:
 def decode(data: bytes) -> Envelope:
     """The message in `data`; BadInput if it is none, Corrupt if its frames are damaged."""
     try:
-        plain: tuple[Any, ...] = msgpack.unpackb(data, use_list=False, raw=False)
+        plain: tuple[Any, ...] = msgpack.unpackb(data, use_list=False, max_array_len=UNCHECKED_ARRAY_MAX)
         cluster_id, counter, random, node_id, storage_id, number, fields, status, frames = plain
         checked((cluster_id, counter, random, node_id, storage_id, number, frames), _ENVELOPE_TYPES)
         kind = _KINDS[number]

@@ -10,7 +10,9 @@ Messages follow each other without a separator. The size limit applies before an
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import msgpack
@@ -32,6 +34,22 @@ def new_unpacker() -> msgpack.Unpacker:
         max_buffer_size=limits.RPC_MESSAGE_BYTES_MAX,
         read_size=4096,  # it grows when needed; each connection goes through all of its buffer
     )
+
+
+class RequestDecoder:
+    """A stream decoder for untrusted bytes. It decodes only complete messages: see UNCHECKED_ARRAY_MAX."""
+
+    def __init__(self) -> None:
+        self._walker, self._unpacker = new_unpacker(), new_unpacker()
+
+    def feed(self, data: bytes) -> Iterator[Any]:
+        """The messages that these bytes complete; consume them all. Raises as `new_unpacker` does."""
+        self._walker.feed(data)
+        self._unpacker.feed(data)
+        complete: list[None] = []
+        with suppress(msgpack.OutOfData):
+            complete.extend(iter(self._walker.skip, False))  # a loop in C; skip returns None
+        return islice(self._unpacker, len(complete))
 
 
 def pack(message: object) -> bytes:

@@ -15,12 +15,13 @@ import base64
 import binascii
 import json
 import math
+from collections import Counter
 from typing import Any
 
 import msgpack
 
-from neumann.errors import BadInput
-from neumann.format.command import pack_value, unpack_value
+from neumann.errors import BadInput, TooLarge
+from neumann.format.command import pack_value, unpack_untrusted, unpack_value
 
 _BYTES, _EXT, _MAP, _FLOAT, _PACKED = "$bytes", "$ext", "$map", "$float", "$msgpack"
 _TAGS = frozenset({_BYTES, _EXT, _MAP, _FLOAT, _PACKED})
@@ -46,6 +47,8 @@ def from_json(value: Any) -> bytes:
 def are_equal(one: bytes, other: bytes) -> bool:
     """Whether two stored values are the same, whatever the order of their keys. 5 and 5.0 are the same; true
     and 1 are not."""
+    if max(len(one), len(other)) > 9 * min(len(one), len(other)):  # 5 takes one byte, and 5.0 nine
+        return False
     try:
         return one == other or _are_equal(unpack_value(one), unpack_value(other))
     except RecursionError:
@@ -60,15 +63,29 @@ def _are_equal(one: Any, other: Any) -> bool:
     return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)
 
 
-def parse(text: bytes) -> Any:
+def parse(data: bytes, items_max: int | None = None) -> Any:
     """JSON text as Python values. BadInput for anything else, and for text that would lose a part of itself:
-    a number beyond a float's range, or an object with the same name twice."""
+    a number beyond a float's range, or an object with the same name twice.
+
+    TooLarge if it has more than `items_max` commas and opening brackets. They are counted first, because two
+    bytes of text can become an object of sixty.
+    """
     try:
-        return _DECODER.decode(text.decode(json.detect_encoding(text), "surrogatepass"))
+        text = data.decode(json.detect_encoding(data), "surrogatepass")
+        if items_max is not None and len(text) > items_max and _has_more_items(text, items_max):
+            raise TooLarge(f"the body has more than {items_max} JSON items")
+        return _DECODER.decode(text)
     except RecursionError as error:
         raise BadInput("the body is nested too deeply") from error
     except ValueError as error:
         raise BadInput(f"the body is not JSON: {error}") from error
+
+
+def _has_more_items(text: str, items_max: int) -> bool:
+    quotes_max = 4 * items_max + 2  # an item is at most two strings: a name and a value
+    parts = text.replace("\\\\", "").replace('\\"', "").split('"', quotes_max + 1)
+    outside_strings = "".join(parts[::2])
+    return len(parts) > quotes_max + 1 or sum(map(outside_strings.count, ",[{")) > items_max
 
 
 def _no_constant(name: str) -> None:
@@ -87,8 +104,7 @@ def _number(text: str) -> float:
 def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        names = [name for name, _ in pairs]
-        twice = next(name for name in found if names.count(name) > 1)
+        [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"{json.dumps(twice):.80} is twice in one object")
     return found
 
@@ -144,7 +160,7 @@ def _untagged(tag: str, content: Any) -> Any:
     if tag == _FLOAT:
         return _FLOATS[content]
     if tag == _PACKED:
-        return unpack_value(base64.b64decode(content, validate=True))
+        return unpack_untrusted(base64.b64decode(content, validate=True))
     if tag == _MAP:
         return {stored(key): stored(item) for key, item in content}
     code, data = content

@@ -131,6 +131,10 @@ class Text(Input):
             raise self.refusal(value)
         if not value and (self.needed or self.filled):
             raise BadInput(f"{self.name} must be text, and not empty")
+        try:
+            value.encode()
+        except UnicodeEncodeError:  # JSON can spell half of a surrogate pair
+            raise self.refusal(value, "must be valid Unicode text") from None
         return value
 
 

@@ -19,10 +19,13 @@ _MARK = "\ue000"
 
 @cache
 def _tokens() -> re.Pattern[str]:
-    """Compiled at the first query: it takes longer than any module takes to load."""
+    """Compiled at the first query: it takes longer than any module takes to load.
+
+    An unclosed quote or comment extends to the end. Otherwise each one would be searched to the end again.
+    """
     return re.compile(
-        r"""'(?P<text>(?:[^']|'')*)'|--[^\n]*|/\*.*?\*/|[:@$]\w+"""
-        r"""|"(?P<double>(?:[^"]|"")*)"|`(?P<back>[^`]*)`|\[(?P<square>[^\]]*)\]"""
+        r"""'(?P<text>[^']*(?:''[^']*)*)'?|(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z))|[:@$]\w+"""
+        r"""|"(?P<double>[^"]*(?:""[^"]*)*)"?|`(?P<back>[^`]*)`?|\[(?P<square>[^\]]*)\]?"""
         r"""|(?P<bare>[A-Za-z_\x80-\U0010ffff][\w$\x80-\U0010ffff]*)(?P<call>\s*\()?""",
         re.DOTALL,
     )
@@ -44,6 +47,11 @@ def names_in(sql: str) -> Iterator[str]:
         elif name := _name(token):
             yield name
     yield from texts
+
+
+def without_comments(sql: str) -> str:
+    """The statement with a space in place of each comment."""
+    return _tokens().sub(lambda token: " " if token["comment"] else token[0], sql)
 
 
 def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.errors import BadInput, NeumannError, TooLarge
@@ -44,7 +45,10 @@ ANSWER_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
 """The size of all cells; an answer has to fit into one message."""
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
+_HEAP_BYTES_MAX = 160 * 1024 * 1024
+"""For all running statements together. Sorting and grouping spill to temporary files."""
 _CHECK_STEPS = 2_000
+_OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 _NAMES_SHOWN = 20
 _STAR = "*"
 
@@ -69,6 +73,15 @@ def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, chec
     assert rows_max > 0
     bindings = _bindings(sql, params)
     engine = _engine()
+    try:
+        return _run(engine, view, index, sql, bindings, rows_max, check)
+    except MemoryError as error:  # apsw raises it, or NoMemError, at the heap limit
+        raise TooLarge(_OUT_OF_MEMORY) from error
+
+
+def _run(
+    engine: Any, view: View, index: int, sql: str, bindings: Any, rows_max: int, check: Interrupt
+) -> QueryResult:
     tables = _tables_spelled(view, sql, check)
     marked: set[str] = set()
     is_collected = False
@@ -91,11 +104,22 @@ def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, chec
             tables.append(table)
 
 
+def limit_memory() -> None:
+    """Bound SQLite's heap. The limit applies to every user of apsw in this process, so only a program that is
+    nothing but a node calls this. SQLite has no limit per statement."""
+    _process.is_limited = True
+
+
+_process = SimpleNamespace(is_limited=False)
+
+
 def _engine() -> Any:
     try:
         import apsw
     except ModuleNotFoundError as error:
         raise NeumannError("apsw is not installed", remedy="pip install 'neumann[sql]'") from error
+    if _process.is_limited:
+        apsw.hard_heap_limit(_HEAP_BYTES_MAX)
     return apsw
 
 
@@ -295,6 +319,7 @@ def _execute(
             raise BadInput(f"a second statement begins at {text.strip()!r:.40}", remedy="one at a time")
         if cursor.has_vdbe:
             columns.extend(column[0] for column in cursor.get_description())
+            _check_repeated(len(columns), sql, bindings)
         return True
 
     cursor = connection.cursor()
@@ -314,9 +339,25 @@ def _execute(
     return columns, rows
 
 
+def _check_repeated(columns: int, sql: str, bindings: Any) -> None:
+    """SQLite keeps one copy of a literal or parameter, however many columns show it, so the heap limit would
+    not notice. Python makes a copy for each."""
+    given = bindings.values() if isinstance(bindings, dict) else bindings
+    longest = max(
+        (len(one) for one in (*given, *spelling.names_in(sql)) if isinstance(one, str | bytes)), default=0
+    )
+    if columns * longest > _HEAP_BYTES_MAX:
+        what = (
+            f"{columns} columns with a literal or parameter of {longest} bytes could exceed the memory limit"
+        )
+        raise TooLarge(what, remedy="fewer columns")
+
+
 def _packed_bytes(cell: SqlValue) -> int:
     """The most bytes that a cell takes in a message."""
-    return 9 + (len(cell.encode()) if isinstance(cell, str) else len(cell) if isinstance(cell, bytes) else 0)
+    if isinstance(cell, str):
+        return 9 + len(cell if cell.isascii() else cell.encode())
+    return 9 + (len(cell) if isinstance(cell, bytes) else 0)
 
 
 def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
@@ -333,7 +374,9 @@ def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError
     if "no such column" in text:
         columns = [f"{table} has {_listed(names)}" for table, names in database.declared.items()]
         return BadInput(f"SQL: {text}", remedy="; ".join(columns))
-    if isinstance(error, engine.TooBigError | engine.NoMemError):
+    if isinstance(error, engine.NoMemError):
+        return TooLarge(_OUT_OF_MEMORY)
+    if isinstance(error, engine.TooBigError):
         return TooLarge(f"SQL: {text}")
     if isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError):
         what = f"SQLite can't use its temporary file for this query: {text}"

@@ -16,7 +16,7 @@ from neumann.format.command import row_key, split_row_key, table_end
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
 from neumann.query.columns import FIXED, SqlValue, cell, fields_of, fold, fold_of
-from neumann.query.spelling import SameName, columns_of, names_in
+from neumann.query.spelling import SameName, columns_of, names_in, without_comments
 from neumann.store.view import View
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ _OPERATORS: Mapping[int, str] = {2: "eq", 4: "gt", 8: "le", 16: "lt", 32: "ge"}
 """SQLITE_INDEX_CONSTRAINT_EQ, GT, LE, LT, GE."""
 
 _CONSTRAINTS_MAX = 32
-_ROW_IN = re.compile(r"\)(?:\s|--[^\n]*|/\*.*?\*/)*IN\b", re.IGNORECASE | re.DOTALL)
+_ROW_IN = re.compile(r"\)\s*IN\b", re.IGNORECASE)
 """SQLite shows IN as = after this many constraints, and always in `(key, a) IN (...)`. It then asks for the
 rows of each value separately. If such an answer had a row too many, that row could match another value, and
 the result would have it twice. So these constraints are not taken."""
@@ -51,7 +51,7 @@ class VirtualTable:
             spelled.setdefault(fold(word), []).append(word)
         self.spellings = [spelled.get(one, []) if count[one] == 1 else [] for one in self.folds]
         """How the statement spells each field that SQL can't take for another one."""
-        self._may_be_row_in = _ROW_IN.search(sql) is not None
+        self._may_be_row_in = _ROW_IN.search(without_comments(sql)) is not None
 
     @property
     def declaration(self) -> str:

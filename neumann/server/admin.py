@@ -15,6 +15,7 @@ from neumann.config import Config
 from neumann.env.listen import Listener
 from neumann.env.programs import Programs
 from neumann.errors import ConfigError, InUse
+from neumann.format.limits import KEY_BYTES_MAX
 from neumann.node.admin import within
 from neumann.node.inputs import Inputs, timeout
 from neumann.node.node import Node
@@ -91,6 +92,8 @@ class AdminRoutes:
 HANDLERS = (KvRoutes, QueryRoutes, AdminRoutes, OperationRoutes, BackupRoutes, SnapshotRoutes, PageRoutes)
 """The classes of handlers; together they are everything that is served."""
 _CLOSE_S = 2.0
+_LINE_BYTES_MAX = 4 * 3 * KEY_BYTES_MAX + 4096
+"""A scan can have four percent-encoded keys in its request line: prefix, start, stop and cursor."""
 
 
 class AdminServer:
@@ -122,7 +125,12 @@ async def serve(
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
     routes, limits = Routes(*owners), Connections(config.limits.connections_max)
     dispatch = Dispatch(node, reload.access, routes, counters, limits)
-    general = web.Server(General(dispatch).handle, access_log=None, keepalive_timeout=connections.IDLE_S)
+    general = web.Server(
+        General(dispatch).handle,
+        access_log=None,
+        keepalive_timeout=connections.IDLE_S,
+        max_line_size=_LINE_BYTES_MAX,
+    )
     runner = web.ServerRunner(general, shutdown_timeout=_CLOSE_S)
     await runner.setup()
     quick = QuickServer(dispatch, limits, general)

@@ -77,7 +77,7 @@ class Dispatch:
                 reply = _no_route(request, sorted(methods))
             else:
                 self._in_flight[request] = route
-                reply = await route.answer(owner, request, placed)
+                reply = await route.answer(owner, request, placed, self._node.config.limits)
         except Unauthorized as error:
             is_logged, target = False, route.plain_path if route is not None else _NOWHERE
             self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")

@@ -22,8 +22,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from neumann.errors import BadInput, ConditionFailed, NeumannError, NotFound
+from neumann.config import LimitsConfig
+from neumann.errors import BadInput, ConditionFailed, NeumannError, NotFound, TooLarge
 from neumann.format import command, values
+from neumann.format.limits import COMMAND_BYTES_MAX
 from neumann.format.times import time_text
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 from neumann.machine.outcome import index_of
@@ -78,6 +80,11 @@ _OP: Schema = {
         for name in _OPS
     },
 }
+
+
+def _batch_items_max(limits: LimitsConfig) -> int:
+    """Each op can have a value and an `if_value`, but no command is larger than COMMAND_BYTES_MAX."""
+    return 2 * min(limits.batch_rows_max * (2 * limits.value_bytes_max + 8), COMMAND_BYTES_MAX)
 
 
 class KvRoutes:
@@ -149,7 +156,15 @@ class KvRoutes:
         ]
         return answer({"rows": listed, "cursor": cursor or None}, headers=self._index_header())
 
-    @route("PUT", _ROW, "write", query=[_TIMEOUT, _EXPIRES], body=Input("value"), headers=_CONDITIONS)
+    @route(
+        "PUT",
+        _ROW,
+        "write",
+        query=[_TIMEOUT, _EXPIRES],
+        body=Input("value"),
+        headers=_CONDITIONS,
+        items_max=lambda limits: 2 * limits.value_bytes_max,
+    )  # an item takes at least half a byte
     async def put_row(self, request: Request, inputs: Inputs) -> Answer:
         """Write a row. It is deleted after `expires_in` seconds, unless it is written again before."""
         packed = values.from_json(inputs["value"])
@@ -167,17 +182,30 @@ class KvRoutes:
         table, key = inputs["table"], inputs["key"]
         return await self._write(command.encode_delete(table, key, _condition_of(request)), inputs)
 
-    @route("POST", "/kv", "write", query=[_TIMEOUT], body=[Array("ops", items=_OP, needed=True)])
+    @route(
+        "POST",
+        "/kv",
+        "write",
+        query=[_TIMEOUT],
+        body=[Array("ops", items=_OP, needed=True)],
+        items_max=_batch_items_max,
+    )
     async def post_batch(self, request: Request, inputs: Inputs) -> Answer:
         """Write several rows, all or none."""
+        self._check_rows(len(inputs["ops"]))
         ops = [_batch_op(number, op) for number, op in enumerate(inputs["ops"], 1)]
         if records := [_record(op["put"]) for op in inputs["ops"] if "expires_in" in op.get("put", ())]:
             command.check_expiry(self._node.feature_level)
             ops += records
+            self._check_rows(len(ops))
         encoded = command.encode_batch(ops)
         if any(map(_has_value, ops)):
             encoded = command.encode_batch(await asyncio.gather(*map(self._as_stored, ops)))
         return await self._write(encoded, inputs)
+
+    def _check_rows(self, rows: int) -> None:
+        if rows > (most := self._node.config.limits.batch_rows_max):
+            raise TooLarge(f"batch of {rows} rows; the limit is {most}")
 
     async def _as_stored(self, op: _Op) -> _Op:
         """The same op. If the row has the value of `if_value`, the condition gets the row's own bytes.

@@ -30,10 +30,13 @@ class _Params(Input):
         return {"type": ["array", "object"]}
 
     def check(self, value: object) -> list[object] | dict[str, object]:
-        if isinstance(value, list):
-            return [values.stored(item) for item in value]
-        if isinstance(value, dict):
-            return {name: values.stored(item) for name, item in value.items()}
+        try:
+            if isinstance(value, list):
+                return [values.stored(item) for item in value]
+            if isinstance(value, dict):
+                return {name: values.stored(item) for name, item in value.items()}
+        except RecursionError:
+            raise BadInput("params are nested too deeply") from None
         raise BadInput("params must be a list, or an object of names")
 
 

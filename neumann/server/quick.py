@@ -26,7 +26,7 @@ from neumann.server.http import Answer
 from neumann.server.request import InParts, Request
 
 _LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[\w/.~!$&'()*+,;=:@%?-]*) HTTP/1\.1\r\n", re.ASCII)
-_FIELD = re.compile(rb"([\w!#$%&'*+.^`|~-]+):[ \t]*((?:[!-~](?:[ -~]*[!-~])?)?)[ \t]*", re.ASCII)
+_FIELD = re.compile(rb"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
 _NOT_PLAIN = frozenset(
     {"transfer-encoding", "content-encoding", "expect", "upgrade", "te", "trailer"}
     | {"proxy-connection", "keep-alive", "http2-settings", "sec-websocket-key1"}
@@ -51,7 +51,7 @@ def _read_head(lines: bytes) -> _Head | None:
         field = _FIELD.fullmatch(line)
         if field is None:
             return None
-        name, value = field[1].decode(), field[2].decode()
+        name, value = field[1].decode(), field[2].decode().strip()
         is_kept = name.lower() != "connection" or value.lower() == "keep-alive"
         if name in headers or name.lower() in _NOT_PLAIN or not is_kept:
             return None

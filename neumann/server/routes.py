@@ -25,12 +25,14 @@ from urllib.parse import parse_qsl, unquote
 
 from aiohttp import web
 
+from neumann.config import LimitsConfig
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.node.inputs import Input, Inputs, Schema, check_map, nearest
 from neumann.server.http import Answer
 from neumann.server.request import Request
 
+_ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 Reply = Answer | web.StreamResponse
@@ -71,7 +73,8 @@ class Route:
     """A handler with its declaration. `role`: what a caller must be allowed to do (server/access.py).
 
     `body` has the keys of an object, or is one Input for a whole JSON value. `answers` and `statuses` are
-    those of a successful request. `streams`: what it answers if it is asked to go on.
+    those of a successful request. `streams`: what it answers if it is asked to go on. `items_max`: how many
+    JSON items a body may have (values.parse).
     """
 
     method: str
@@ -84,6 +87,7 @@ class Route:
     answers: Content
     statuses: Sequence[int]
     streams: Content | None
+    items_max: Callable[[LimitsConfig], int | None]
 
     @property
     def text(self) -> str:
@@ -105,9 +109,11 @@ class Route:
         """(name, pattern) of each; without a pattern it is one part of the path."""
         return _PLACEHOLDER.findall(self.path)
 
-    async def answer(self, owner: object, request: Request, placed: Mapping[str, str]) -> Reply:
+    async def answer(
+        self, owner: object, request: Request, placed: Mapping[str, str], limits: LimitsConfig
+    ) -> Reply:
         """Run the handler of `owner`. `placed`: the parts of the path in {}."""
-        inputs = await self._read_inputs(request)
+        inputs = await self._read_inputs(request, limits)
         inputs.update(placed)
         request.inputs = inputs
         reply = await self.handler(owner, request, inputs)
@@ -122,7 +128,7 @@ class Route:
         declared = {(status, self.answers.content_type) for status in self.statuses}
         return declared | ({(200, self.streams.content_type)} if self.streams is not None else set())
 
-    async def _read_inputs(self, request: Request) -> Inputs:
+    async def _read_inputs(self, request: Request, limits: LimitsConfig) -> Inputs:
         """The value of every declared name, from the query and the body of the request."""
         self._refuse_conditions(request)
         if "%" in request.path or "%" in request.query:
@@ -130,9 +136,11 @@ class Route:
         asked = _parameters(request.query, self.query) if request.query else {}
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
-            inputs[self.body.name] = self.body.check(values.parse(await request.read()))
+            inputs[self.body.name] = self.body.check(
+                values.parse(await request.read(), self.items_max(limits))
+            )
         elif self.body:
-            inputs |= _object(await request.read(), self.body)
+            inputs |= _object(await request.read(), self.body, self.items_max(limits))
         inputs |= asked
         return inputs
 
@@ -182,10 +190,11 @@ def route(
     answers: Content = OBJECT,
     statuses: Sequence[int] = (200,),
     streams: Content | None = None,
+    items_max: Callable[[LimitsConfig], int | None] = lambda limits: _ITEMS_MAX,
 ) -> Callable[[_Handler], Route]:
     """Make a handler a route. A GET route answers HEAD too."""
     return lambda handler: Route(
-        method, path, role, handler, query, body, headers, answers, statuses, streams
+        method, path, role, handler, query, body, headers, answers, statuses, streams, items_max
     )
 
 
@@ -195,16 +204,16 @@ def _parameters(query: str, known: Sequence[Input]) -> Inputs:
     fields = {each.name: each for each in known}
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name not in fields:
-            raise BadInput(f"unknown parameter {name!r}", remedy=nearest(name, fields))
+            raise BadInput(f"unknown parameter {name!r:.80}", remedy=nearest(name, fields))
         if name in inputs:
             raise BadInput(f"parameter {name!r} is given twice", remedy="keep one")
         inputs[name] = fields[name].check(fields[name].parse(text))
     return inputs
 
 
-def _object(data: bytes, known: Sequence[Input]) -> Inputs:
+def _object(data: bytes, known: Sequence[Input], items_max: int | None) -> Inputs:
     """The body as a JSON object that has only `known` keys; an empty body is an empty object."""
-    body = values.parse(data) if data.strip() else {}
+    body = values.parse(data, items_max) if data.strip() else {}
     if not isinstance(body, dict):
         raise BadInput("the body must be a JSON object")
     return check_map(body, known)

@@ -58,6 +58,8 @@ log = logging.getLogger(__name__)
 _SILENT_S = 30.0
 """After this time a connection without a whole request is closed, or sooner if a new one needs its place."""
 _UNREAD_BYTES_MAX = 64 * 1024 * 1024
+_STRANGER_BYTES_MAX = 512 * 1024
+"""The largest message of a caller without a credential, where one is required. One read is 256 KiB."""
 _TASKS_MAX = 1000
 _MANY_CONNECTIONS = 16
 """With fewer, a single write would mostly wait for others in vain."""
@@ -141,7 +143,7 @@ class _Connection(asyncio.Protocol):
         self._node = server.node
         self._transport: asyncio.Transport | None = None
         self._together: Together
-        self._unpacker: msgpack.Unpacker | None = None
+        self._decoder: rpc.RequestDecoder | None = None
         self._message_bytes = 0
         self._is_spare = False
         self._name = self._token = self._host = ""
@@ -229,21 +231,23 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """HOT PATH. A client that waits for each answer sends one whole message at a time. Until other bytes
         come, it needs no stream decoder: those of many connections don't fit into the processor's cache."""
-        if self._unpacker is None:
+        if self._decoder is None:
             try:
-                message = msgpack.unpackb(data, use_list=False, strict_map_key=False)
+                message = msgpack.unpackb(
+                    data, use_list=False, strict_map_key=False, max_array_len=limits.UNCHECKED_ARRAY_MAX
+                )
             except (ValueError, TypeError):  # less than a message, or more; the decoder judges bad bytes
-                self._unpacker = rpc.new_unpacker()
+                self._decoder = rpc.RequestDecoder()
             else:
                 if len(self._server.connections) < _MANY_CONNECTIONS or not self._gather(message):
                     self._take((message,), len(data))
                 return
         try:
-            self._unpacker.feed(data)
-        except msgpack.BufferFull as error:
+            messages = self._decoder.feed(data)
+        except (ValueError, msgpack.BufferFull) as error:
             self._refuse_connection(error)
         else:
-            self._take(self._unpacker, len(data))
+            self._take(messages, len(data))
 
     def _gather(self, message: Any) -> bool:
         """Put a small write with those of other connections. False for all that `_take` must look at."""
@@ -307,8 +311,8 @@ class _Connection(asyncio.Protocol):
                     raise BadInput("neither a request nor a peer's message")
             if message is not None and self._silence is not None:
                 self._end_silence()
-            if self._message_bytes > limits.RPC_MESSAGE_BYTES_MAX:
-                raise BadInput(f"a message of more than {limits.RPC_MESSAGE_BYTES_MAX} bytes")
+            if self._message_bytes > _STRANGER_BYTES_MAX:
+                self._check_size()
         except (ValueError, TypeError, IndexError, msgpack.UnpackException, NeumannError) as error:
             self._refuse_connection(error)
             return
@@ -318,6 +322,12 @@ class _Connection(asyncio.Protocol):
             self._node.submit_writes(self, write_ids, commands)
         if get_ids:
             self._node.submit_gets(self, get_ids, rows, stale=False)
+
+    def _check_size(self) -> None:
+        if self._message_bytes > limits.RPC_MESSAGE_BYTES_MAX:
+            raise BadInput(f"a message of more than {limits.RPC_MESSAGE_BYTES_MAX} bytes")
+        if not self._caller.may and self._is_refused("write"):
+            raise self._refusal("write")
 
     def _end_silence(self) -> None:
         if self._silence is not None:

@@ -19,6 +19,7 @@ from neumann.env.programs import Programs
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import ConfigError, NeumannError
 from neumann.node.node import Node
+from neumann.query.statement import limit_memory
 from neumann.runtime import real_env
 from neumann.server import access, protection, rpc
 from neumann.server.reload import Reload, Settings
@@ -66,6 +67,7 @@ async def running(
             check_fit_for_peers(guard.loaded.certificates, config)
         except ConfigError as error:  # it may still reach some peers, and a reload can fix it
             log.warning("%s", error)
+    limit_memory()
     async with contextlib.AsyncExitStack() as stack:
         node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
         stack.push_async_callback(node.stop)

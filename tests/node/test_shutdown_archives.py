@@ -5,9 +5,9 @@ import logging
 from dataclasses import replace
 
 import pytest
+from neumann.archive.destinations import directory_destination
 
 import neumann
-from neumann.archive.destinations import directory_destination
 from neumann.archive.push import push
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt

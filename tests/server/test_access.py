@@ -549,6 +549,18 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
+async def test_a_caller_without_a_credential_cannot_send_a_large_message(closed):
+    large = ["t", "k" * 2_000_000, False]
+    wire = await hello(closed, closed.context(), None)
+    with suppress(ConnectionError):
+        assert isinstance(await wire.ask("get", large), BadInput)
+        assert await wire.reader.read() == b""
+    wire.writer.close()
+    wire = await hello(closed, closed.context(), closed.tokens["read"])
+    assert await wire.ask("get", large) is None
+    wire.writer.close()
+
+
 async def test_the_scheme_is_case_insensitive(closed):
     async with https(closed) as session:
         for scheme, status in (("bearer", 200), ("BEARER ", 200), ("Basic", 401)):

@@ -1,0 +1,313 @@
+"""Any input gives a value or a NeumannError, at a cost that is linear in its size.
+
+The inputs are seeded mutations of valid ones, and floods: one fragment, repeated. The CPU bound is no
+benchmark. It is far above the linear cost of these sizes, and far below the quadratic one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import re
+import time
+import tracemalloc
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import quote
+
+import aiohttp
+import msgpack
+import pytest
+
+from neumann.cli.endpoint import Endpoint
+from neumann.config import LimitsConfig
+from neumann.env.tokens import parse_tokens
+from neumann.errors import BadInput, NeumannError, TooLarge
+from neumann.format import command, message, rpc, values
+from neumann.format.limits import KEY_BYTES_MAX
+from neumann.server import rpc as rpc_server
+from neumann.server.quick import _read_head
+from tests.cli.conftest import Server
+from tests.query.state import State, ask
+from tests.server.conftest import serving
+
+SEEDS = range(3)
+FLOOD_BYTES = 100_000
+JSON_PARTS = [
+    *(
+        part.encode()
+        for part in [
+            "{",
+            "}",
+            "[",
+            "]",
+            ",",
+            ":",
+            '"',
+            "\\",
+            "-",
+            "0",
+            "1e999",
+            "null",
+            "true",
+            "\\ud800",
+            '"a":',
+            '{"a":',
+            "[[",
+            "{},",
+            "[],",
+        ]
+    ),
+    *(b'{"$%s":' % tag for tag in (b"bytes", b"ext", b"map", b"float", b"msgpack")),
+    *(b"\xff", b"\0", b" ", b"9" * 30),
+]
+PACKED_PARTS = [
+    *(bytes([first]) for first in (0, 0x80, 0x81, 0x90, 0x91, 0xA0, 0xC0, 0xC1, 0xC3, 0xCB, 0xD4, 0xFF)),
+    *(b"\xdc\xff\xff", b"\xdd\x00\x02\x00\x00", b"\xdd\x01\xff\xff\xff", b"\xdf\x00\x01\x00\x00"),
+    *(b"\xc6\xff\xff\xff\xff", b"\xd6\xff\x00\x00\x00\x00", b"\xcf" + b"\xff" * 8),
+]
+SQL_PARTS = [
+    part.encode()
+    for part in [
+        "'",
+        '"',
+        "`",
+        "[",
+        "]",
+        "(",
+        ")",
+        "--",
+        "/*",
+        "/*x",
+        "*/",
+        ")--",
+        ")/**/",
+        ";",
+        "?",
+        ":a",
+        "*",
+        "x,",
+        "IN",
+    ]
+]
+HTTP_PARTS = [b"%", b"%ff", b"%00", b"&", b"=", b"?", b"/", b"..", b"-1", b"nan", b"9" * 30, b"true"]
+
+VALUE = b'{"a": [1, 2.5, null, {"$bytes": "AA=="}, {"$ext": [5, "AA=="]}], "b": {"$map": [[1, "x"]]}}'
+PUT = command.encode_put("t", "k", msgpack.packb({"a": [1, 2]}), (command.REVISION, 3))
+BATCH = command.encode_batch([(command.PUT, "t", "k", None, b"\x01"), (command.DELETE, "t", "j", (1,), None)])
+OPS = b'{"ops": [{"put": {"table": "t", "key": "k", "value": 1, "if_value": 2, "expires_in": 5}}]}'
+SQL = b"SELECT key, \"a\" FROM t WHERE (key, 1) IN (SELECT 'k', 1) /* c */ ORDER BY [a] -- c"
+
+
+def mutated(rng, valid, parts):
+    data = bytearray(rng.choice(valid))
+    for _ in range(rng.randint(1, 3)):
+        at = rng.randrange(len(data) + 1)
+        inserted = rng.choice([b"", rng.choice(parts), rng.choice(parts), rng.choice(parts) * 1200])
+        data[at : at + rng.choice((0, 1, 1, 4))] = inserted
+    return bytes(data)
+
+
+@contextmanager
+def linear_cost(size):
+    tracemalloc.start()
+    started_s = time.process_time()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[1] < 4_000_000 + 100 * size
+        assert time.process_time() - started_s < 5
+    finally:
+        tracemalloc.stop()
+
+
+def read_stream(data):
+    with suppress(ValueError, TypeError, msgpack.UnpackException):  # the server closes the connection
+        list(rpc.RequestDecoder().feed(data))
+
+
+@pytest.fixture(scope="module")
+def parsers(tmp_path_factory):
+    """name -> (parser, valid inputs, fragments)."""
+    state = State()
+    state.put("t", "k", {"a": 1})
+    view, limits = state.view(tmp_path_factory.mktemp("view")), command.Limits()
+    ask(view, SQL.decode())
+    return {
+        "json": (lambda data: values.to_json(values.from_json(values.parse(data))), [VALUE], JSON_PARTS),
+        "command": (lambda data: command.check(data, limits), [PUT, BATCH], PACKED_PARTS),
+        "value": (
+            lambda data: command.check(command.encode_put("t", "k", data), limits),
+            [msgpack.packb({"a": [1, b"x"]})],
+            PACKED_PARTS,
+        ),
+        "session": (command.session_of, [PUT[:6] + b"\xc0"], PACKED_PARTS),
+        "stream": (read_stream, [rpc.pack([0, 1, "write", [PUT]])], PACKED_PARTS),
+        "peer": (message.decode, [rpc.pack([b"c", 1, 2, "n1", b"s", 0, [1], None, b""])], PACKED_PARTS),
+        "sql": (lambda data: ask(view, data.decode()), [SQL, b"SELECT key FROM t -- "], SQL_PARTS),
+        "head": (_read_head, [b"Host: x\r\nA:\x80"], [b" ", b"\t", b":", b"a", b"\r\n", b"\x80"]),
+        "tokens": (
+            lambda data: parse_tokens(data.decode(), "tokens"),
+            [b"app read " + b"a" * 64 + b" 2040-01-01T00:00:00+01:00"],
+            [b" ", b"\n", b"#", b"9", b"-", b"0001"],
+        ),
+    }
+
+
+PARSERS = ("json", "command", "value", "session", "stream", "peer", "sql", "head", "tokens")
+
+
+@pytest.mark.parametrize("name", PARSERS)
+def test_a_mutated_input_gives_a_value_or_an_error_of_ours(parsers, name):
+    parse, valid, parts = parsers[name]
+    for seed in SEEDS:
+        rng = random.Random(seed)
+        for _ in range(300):
+            with suppress(NeumannError):
+                parse(mutated(rng, valid, parts))
+
+
+@pytest.mark.parametrize("name", PARSERS)
+def test_a_flood_has_a_linear_cost(parsers, name):
+    """Bugs: nested array headers took gigabytes. Unclosed comments, and spaces in a header, took quadratic
+    time, and a run of dashes in SQL exponential time."""
+    parse, valid, parts = parsers[name]
+    for part in parts:
+        flood = part * (FLOOD_BYTES // len(part))
+        for data in (flood, valid[-1][:-1] + flood + valid[-1][-1:]):
+            with linear_cost(len(data)), suppress(NeumannError):
+                parse(data)
+
+
+def test_a_ruler_comment_after_a_parenthesis(parsers):
+    with linear_cost(0):
+        assert parsers["sql"][0](b"SELECT count(*) " + b"-" * 80 + b"\nFROM t").rows == [(1,)]
+
+
+def test_a_duplicate_name_in_a_large_object():
+    data = ("{" + "".join(f'"user{number}":1,' for number in range(60_000)) + '"user59999":1}').encode()
+    with linear_cost(len(data)), pytest.raises(BadInput, match="user59999"):
+        values.parse(data)
+
+
+def test_items_are_counted_before_they_are_built():
+    with linear_cost(200_000), pytest.raises(TooLarge):
+        values.parse(b"[" + b"{}," * 2_000_000 + b"{}]", 1000)
+    for text in (',[{"' * 1000, "\\" * 1001 + '",' * 1000):
+        assert values.parse(json.dumps([text, text]).encode(), 2) == [text, text]
+
+
+def test_long_arrays_are_still_accepted():
+    value = msgpack.packb([list(range(1000))] * 2)
+    assert command.check(command.encode_put("t", "k", value), command.Limits())[6] == value
+    data, decoder = rpc.pack([0, 1, "query", ["?", list(range(5000))]]) * 2, rpc.RequestDecoder()
+    messages = [one for at in range(0, len(data), 999) for one in decoder.feed(data[at : at + 999])]
+    assert [one[3][1] for one in messages] == [tuple(range(5000))] * 2
+
+
+async def test_a_mutated_http_request_is_never_a_server_error(web):
+    requests = [
+        (b"PUT", b"/kv/t/k?expires_in=5&timeout_s=9", VALUE),
+        (b"POST", b"/kv?timeout_s=9", OPS),
+        (b"POST", b"/query?timeout_s=9", b'{"sql": "SELECT ?", "params": [%s], "rows_max": 5}' % VALUE),
+        (b"POST", b"/query", b'{"sql": "SELECT ?", "params": [%s]}' % (b"[" * 600 + b"]" * 600)),
+        (b"GET", b"/kv/t?prefix=a&start=b&limit=5&reverse=true&cursor=c", b""),
+        (b"GET", b"/admin/snapshots/1-1/files/manifest", b""),
+        (b"POST", b"/admin/restore-points?wait=false", b'{"name": "\\ud800", "timeout_s": 9}'),
+        (b"POST", b"/admin/leader/transfer", b'{"to": "n1"}'),
+    ]
+    host, port = web.url.removeprefix("http://").split(":")
+    rng = random.Random(0)
+    for request in requests * 100:
+        method, target, body = request
+        if body and rng.random() < 0.7:
+            body = mutated(rng, [body], JSON_PARTS)
+        else:
+            target = b"/" + mutated(rng, [target[1:]], HTTP_PARTS)
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(b"%s %s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (method, target, len(body)))
+        writer.write(body)
+        status = (await reader.readline()).split()[1]
+        writer.close()
+        assert status != b"500", (method, target[:200], body[:200])
+
+
+async def test_a_mutated_rpc_request_is_never_a_server_error(web, caplog):
+    requests = [
+        ["hello", [1, "token", None, None]],
+        ["write", [PUT, 1, 1]],
+        ["get", ["t", "k", True]],
+        ["scan", ["t", "a", "z", "", 10, False, False]],
+        ["query", ["SELECT :a", {"a": 1}, False, 5]],
+        ["watch", ["t", "", 1, 0, ""]],
+        ["snapshot.read", ["1-1", "0" * 64 + ".table", 0, 10]],
+        ["op.snapshot_read", [{"id": "1-1", "name": "manifest", "offset": 0, "length": 9}]],
+        ["admin.restore_point", [{"name": "x", "timeout_s": 9}]],
+    ]
+    odd = [None, True, -1, 2**64 - 1, float("nan"), "", "\0", "x" * 5000, b"\xc1", [], [[]], {}, {1: 2}]
+    listen, rng = web.node.config.node.listen, random.Random(0)
+    server = await rpc_server.serve(web.node, listen)
+
+    def replaced(value):
+        if isinstance(value, list | dict) and value and rng.random() < 0.9:
+            copy = value.copy()
+            at = rng.choice(list(copy) if isinstance(copy, dict) else range(len(copy)))
+            copy[at] = replaced(copy[at])
+            return copy
+        return rng.choice(odd)
+
+    for request in requests * 100:
+        reader, writer = await asyncio.open_connection(*listen.split(":"))
+        method, params = request
+        sent = [rpc.REQUEST, 1, method if rng.random() < 0.9 else rng.choice(odd), replaced(params)]
+        writer.write(rpc.pack(sent))
+        assert await reader.read(1), sent
+        writer.close()
+        assert not [record for record in caplog.records if record.levelname == "ERROR"], sent
+    await server.close()
+
+
+async def test_an_oversized_batch_is_counted_before_it_is_converted(web, monkeypatch):
+    """Bug: each if_value became a read first, and too many reads were answered with 429."""
+    monkeypatch.setattr(values, "from_json", None)
+    ops = [{"check": {"table": "t", "key": "k", "if_value": 1}}] * 11
+    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 413
+
+
+async def test_a_body_with_too_many_items_gets_413(web):
+    assert (await web.ask("POST", "/query", {"sql": "SELECT 1", "params": [{}] * 200_000})).status == 413
+    assert (await web.ask("PUT", "/kv/t/k", [[]] * 4090)).status == 200
+
+
+async def test_the_longest_keys_fit_into_a_request_line(node_config):
+    """Bug: aiohttp refused a request line above 8190 bytes."""
+    key = "é" * (KEY_BYTES_MAX // 2)
+    async with serving(replace(node_config, limits=LimitsConfig(key_bytes_max=KEY_BYTES_MAX))) as web:
+        assert (await web.ask("PUT", f"/kv/t/{quote(key)}", 1)).status == 200
+        bounds = {"prefix": key, "start": key, "cursor": key, "stop": "ü" * len(key)}
+        async with aiohttp.ClientSession() as session, session.get(f"{web.url}/kv/t", params=bounds) as reply:
+            assert [row["key"] for row in (await reply.json())["rows"]] == [key]
+
+
+def test_a_short_statement_cannot_take_gigabytes(tmp_path):
+    server = Server(tmp_path)
+    server.start("--bootstrap")
+    node = Endpoint(server.url, timeout_s=60)
+
+    def peak_mib():
+        return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{server.pid}/status").read_text())[1]) >> 10
+
+    try:
+        before = peak_mib()
+        for cell, count, params in (
+            ("hex(zeroblob(25000000))", 8, []),
+            ("zeroblob(10000000)", 100, []),
+            ("?1", 1000, ["x" * 1_000_000]),
+        ):
+            with pytest.raises(TooLarge):
+                node.post("/query", {"sql": f"SELECT {', '.join([cell] * count)}", "params": params})
+        assert node.post("/query", {"sql": "SELECT length(hex(zeroblob(25000000)))"}).body["rows"]
+        assert peak_mib() - before < 300
+    finally:
+        assert server.stop() == 0
