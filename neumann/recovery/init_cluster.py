@@ -153,7 +153,7 @@ async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     found = find_data(env.disk, paths)
     if not found:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
-    seen, _ = await refuse_living_cluster(env.net, request.peers, found[0].manifest.history.cluster_id)
+    seen = await refuse_living_cluster(env.net, request.peers, found[0].manifest.history.cluster_id)
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted)
 
@@ -229,7 +229,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     disk = env.disk
     catalog = Catalog(disk, old.wal)
     (manifest, directory), parts = _own_state(disk, old, catalog)
-    seen, _ = await refuse_living_cluster(env.net, request.peers, manifest.history.cluster_id)
+    seen = await refuse_living_cluster(env.net, request.peers, manifest.history.cluster_id)
     with contextlib.suppress(Corrupt):  # nobody else counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)

@@ -16,16 +16,15 @@ and with every row before the new state is swapped in (`read_content`).
 from __future__ import annotations
 
 import contextlib
-import gc
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from itertools import islice
 from operator import ge
 from typing import Any, NamedTuple
 
 from neumann.env import helpers
 from neumann.env.doors import Disk, Files
+from neumann.env.files import size_of
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import names
@@ -95,7 +94,7 @@ class Replay:
         """The state after these parts of the log, on the timeline that `history` ends with."""
         total = sum(part.through_index - part.after_index for part in parts)
         self._rows = {} if total <= FLUSH_ROWS else None  # a short replay needs no helper
-        with _garbage_collection_off(), contextlib.closing(self._helpers):
+        with contextlib.closing(self._helpers):
             catalog.prefetch(part.segment for part in parts)
             for part in parts:
                 self._enter_timeline(part.number)
@@ -239,18 +238,6 @@ def _cut_inside(
     return header._replace(last_index=through_index), None if commands is None else commands[:kept]
 
 
-@contextmanager
-def _garbage_collection_off() -> Iterator[None]:
-    """A replay makes no reference cycles, and the search for them takes a quarter of its time."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
     """Read every table of a snapshot. Corrupt if one does not match the manifest, FileNotFoundError if one is
     missing."""
@@ -318,15 +305,7 @@ def copied_bytes(
     if _is_linked(source, root):
         return 0
     missing = [ref for ref in refs if not _whole(disk, reuse, ref)]
-    return sum(_size(files, table_path(files, source, ref.digest)) for ref in missing)
-
-
-def _size(files: Files, path: str) -> int:
-    file = files.open(path)
-    try:
-        return file.size()
-    finally:
-        file.close()
+    return sum(size_of(files, table_path(files, source, ref.digest)) for ref in missing)
 
 
 def _is_linked(source: str, root: str) -> bool:

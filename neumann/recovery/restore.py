@@ -29,6 +29,7 @@ from neumann.format import names
 from neumann.format import restored as restored_format
 from neumann.format.history import Seen
 from neumann.format.ids import ID_BYTES
+from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
@@ -76,23 +77,48 @@ class RestoreReport(NamedTuple):
         return self.end_index > self.restored.base_index
 
 
+class PeerReplies(NamedTuple):
+    """What the configured peers report about a cluster: the highest timeline that they know, which of them
+    serve it, and which did not respond."""
+
+    seen: Seen
+    serving: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+
+    def refuse_if_serving(self, cluster_id: bytes) -> None:
+        """InUse if a peer serves the cluster. One that did not respond does not block."""
+        if self.serving:
+            raise InUse(
+                f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
+                remedy="stop it on all nodes first, or restore --to another directory",
+            )
+
+
+_NO_PEERS = PeerReplies(Seen())
+
+
 async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
-    """Carry out a plan. InUse if the directory or the cluster is alive: nothing has changed then."""
-    try:
-        return await _restore(env, plan, progress)
-    finally:
-        plan.prefetcher.close()
+    """Query the peers of the request, then `carry_out` the plan."""
+    peers = {} if plan.request.is_proof else plan.request.peers
+    return carry_out(env, plan, progress, await ask_peers(env.net, peers, plan.path.cut.history.cluster_id))
 
 
-async def _restore(env: Env, plan: Plan, progress: Progress | None) -> RestoreReport:
+def carry_out(
+    env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
+) -> RestoreReport:
+    """Carry out a plan; needs no event loop. `progress` counts log entries.
+
+    InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
+    """
     request, disk = plan.request, env.disk
     started_ns = env.clock.monotonic_ns()
     paths = Paths(request.root)
-    if request.to:
-        _check_new(disk, paths, names.OURS)
-    disk.make_dirs(paths.root)
-    release = disk.lock(paths.lock)
-    try:
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(plan.prefetcher.close)
+        if request.to:
+            _check_new(disk, paths, names.OURS)
+        disk.make_dirs(paths.root)
+        cleanup.callback(disk.lock(paths.lock))
         if swap.finish_or_undo(disk, paths.root):
             plan = _plan_again(env, plan)
         done = read_restored(env, paths)
@@ -102,23 +128,17 @@ async def _restore(env: Env, plan: Plan, progress: Progress | None) -> RestoreRe
         if request.to:
             _check_new(disk, paths, _DEBRIS)
         _check_own_cluster(env, paths, plan)
-        seen, silent = plan.path.seen, tuple[str, ...]()
-        if not request.is_proof:
-            cluster_id = plan.path.cut.history.cluster_id
-            told, silent = await refuse_living_cluster(env.net, request.peers, cluster_id)
-            seen |= told
+        peers.refuse_if_serving(plan.path.cut.history.cluster_id)
         try:
-            adopted, entries, copied = _restore_into(env, paths, plan, seen, progress)
+            adopted, entries, copied = _restore_into(env, paths, plan, plan.path.seen | peers.seen, progress)
         except (NeumannError, OSError) as error:
             if disk.exists(paths.journal):
                 raise  # the swap has begun, and the next start or the same command finishes it
             with contextlib.suppress(OSError):
                 disk.remove_tree(swap.staging(paths).root)
             raise _explain(error, paths) from error
-    finally:
-        release()
     seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
-    return RestoreReport(adopted.record, adopted, entries, seconds, copied, silent=silent)
+    return RestoreReport(adopted.record, adopted, entries, seconds, copied, silent=peers.silent)
 
 
 def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
@@ -173,13 +193,17 @@ def _find_damage(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> 
     return ""
 
 
-async def refuse_living_cluster(
-    net: Net, peers: Mapping[str, str], cluster_id: bytes
-) -> tuple[Seen, tuple[str, ...]]:
-    """InUse if one of these peers serves this cluster. A peer that does not answer does not block. Returns
-    the highest timeline of those that answer, and who does not."""
+async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
+    """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
+    replies = await ask_peers(net, peers, cluster_id)
+    replies.refuse_if_serving(cluster_id)
+    return replies.seen
+
+
+async def ask_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
+    """Query all peers about this cluster, in parallel."""
     if not peers:
-        return Seen(), ()
+        return _NO_PEERS
     import asyncio  # loading it takes as long as a small restore
 
     seen, alive, silent = Seen(), list[str](), list[str]()
@@ -200,12 +224,7 @@ async def refuse_living_cluster(
             seen |= Seen.of(history)
 
     await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
-    if alive:
-        raise InUse(
-            f"cluster {cluster_id.hex()} is alive: {', '.join(sorted(alive))} serves it",
-            remedy="stop it on all nodes first, or restore --to another directory",
-        )
-    return seen, tuple(sorted(silent))
+    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)))
 
 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
@@ -240,20 +259,8 @@ def _restore_into(
     env: Env, paths: Paths, plan: Plan, seen: Seen, progress: Progress | None
 ) -> tuple[Adopted, int, int]:
     """Replace the old state. Returns also how many entries were replayed, and how many bytes copied."""
-    request, path, disk = plan.request, plan.path, env.disk
-    fresh = swap.staging(paths)
-    manifest = path.snapshot.manifest
-    disk.make_dirs(fresh.store)
-    copied = 0
-    if path.snapshot.directory:
-        reuse = reused_directories(disk, request)
-        copied = copy_tables(
-            disk, path.snapshot.directory, fresh.store, manifest.tables, paths.root, env.backends, reuse
-        )
-    replay = Replay(disk, fresh.store, manifest, path.line)
-    reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
-    if reached.point.index != path.cut.index:
-        raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
+    request, path = plan.request, plan.path
+    reached, entries, copied = replay_into(env, plan, swap.staging(paths).store, progress)
     fork = Fork(
         f"restored to {path.target.text}",
         seen,
@@ -265,7 +272,25 @@ def _restore_into(
     adopted = begin_timeline(
         env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
     )
-    return adopted, replay.entries, copied
+    return adopted, entries, copied
+
+
+def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None) -> tuple[Manifest, int, int]:
+    """Write the table files of the state at the plan's target into `directory`. Returns their manifest, the
+    number of entries replayed, and the number of bytes copied."""
+    request, path, disk = plan.request, plan.path, env.disk
+    manifest, copied = path.snapshot.manifest, 0
+    disk.make_dirs(directory)
+    if path.snapshot.directory:
+        reuse = reused_directories(disk, request)
+        copied = copy_tables(
+            disk, path.snapshot.directory, directory, manifest.tables, request.root, env.backends, reuse
+        )
+    replay = Replay(disk, directory, manifest, path.line)
+    reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
+    if reached.point.index != path.cut.index:
+        raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
+    return reached, replay.entries, copied
 
 
 def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:

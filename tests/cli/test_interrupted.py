@@ -66,7 +66,7 @@ def test_a_restore_that_did_not_begin(
     replay(admin, archive, tmp_path, "--until-name", "half")
     before = files(tmp_path / "raft")
     with monkeypatch.context() as patch:
-        interrupt(patch, restore, "refuse_living_cluster", before=True)
+        interrupt(patch, restore, "replay_into", before=True)
         ended = admin(
             "wal-replay", "--wal-dir", archive, "--data-dir", tmp_path, "--until-index", "3", "--yes"
         )
