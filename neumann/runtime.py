@@ -40,7 +40,7 @@ class _Missing:
         raise AssertionError(f"work on files alone has no {name}")
 
 
-def file_env() -> Env:
+def file_env(backends: Backends | None = None) -> Env:
     """An Env for work on files alone. Importing asyncio for the rest takes as long as a small restore."""
     disk, absent = RealDisk(), cast(Any, _Missing())
-    return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, Backends(disk))
+    return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, backends or Backends(disk))

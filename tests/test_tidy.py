@@ -28,6 +28,8 @@ LAYERS = (
     ("cli",),
     ("sync",),
     ("__init__",),
+    ("repository",),
+    ("past",),
     ("shared",),
     ("embedded",),
     ("server", "client"),

@@ -13,19 +13,19 @@ from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ArchiveGap
 from neumann.format import names
 
-_NAME = "extent"
+EXTENT = "extent"
 _REMEDY = "copy it there again from a node or another copy; `wal-list` says what can be restored without it"
 
 
 def note_log(repository: RepositoryFiles) -> None:
     """Remember the log that is there now."""
-    repository.write_record(LOG, _NAME, _extents(repository))
+    repository.write_record(LOG, EXTENT, _extents(repository))
 
 
 def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
-    known: dict[str, list[str]] = repository.read_cache(LOG, _NAME)
+    known: dict[str, list[str]] = repository.read_cache(LOG, EXTENT)
     left, ends = _extents(repository, going), {}
     for timeline, (first, last) in known.items():
         if timeline in left:
@@ -34,13 +34,13 @@ def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
         elif first not in going:
             ends[timeline] = [first, last]
     if ends != known:
-        repository.write_record(LOG, _NAME, ends)
+        repository.write_record(LOG, EXTENT, ends)
 
 
 def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
     """An error for each beginning or end of a log that has gone since `note_log`."""
     now = _extents(repository)
-    for timeline, (first, last) in repository.read_cache(LOG, _NAME).items():
+    for timeline, (first, last) in repository.read_cache(LOG, EXTENT).items():
         there = now.get(timeline)
         where = f"{repository.location}/{names.WAL}"
         if there is None:

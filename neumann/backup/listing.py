@@ -24,14 +24,14 @@ from neumann.backup import expire, inventory
 from neumann.backup.checks import READ, Check
 from neumann.backup.expire import Expiry
 from neumann.backup.inventory import FOREVER_NS, Inventory
-from neumann.backup.known_log import open_log
 from neumann.backup.manage import Pin
 from neumann.backup.policy import Keep, Plan
 from neumann.backup.repository import COPY, RepositoryFiles
+from neumann.backup.verify import QUICK, Verification, verify
 from neumann.errors import NeumannError
 from neumann.format.times import time_text
 from neumann.recovery.catalog import restore_points
-from neumann.recovery.path import Survey, Window, survey
+from neumann.recovery.path import Survey, Window
 from neumann.recovery.summary import survey_facts, timeline_state
 from neumann.recovery.targets import parse_time
 from neumann.snapshot.segment_file import RestorePoint
@@ -111,11 +111,13 @@ class Listing(NamedTuple):
 
 
 def list_repository(
-    repository: RepositoryFiles, keep: Keep, now_ns: int, running: str = "", seen: Survey | None = None
+    repository: RepositoryFiles, keep: Keep, now_ns: int, report: Verification | None = None
 ) -> Listing:
-    """List the repository. `running` is the timeline of the running cluster, if it is known."""
-    seen = seen or _survey(repository, running)
-    found = inventory.take(repository, running, seen.catalog)
+    """List the repository. `report` is its quick verification, if the caller has one."""
+    report = report or verify(repository, QUICK)
+    seen = report.log
+    assert seen is not None
+    found = inventory.take(repository, report.running, seen.catalog)
     prepared = expire.prepare(repository, found, keep, now_ns)
     copies = repository.records(COPY).good.values()
     return Listing(
@@ -125,12 +127,8 @@ def list_repository(
         tuple(found.checks),
         tuple(CopyInfo(one["place"], parse_time(one["time"]), one["backup"], one["wrong"]) for one in copies),
         prepared.expiry,
-        (*repository.corrupt_records(), *seen.check.wrong, *seen.unreachable),
+        tuple(report.problems),
     )
-
-
-def _survey(repository: RepositoryFiles, running: str) -> Survey:
-    return survey(repository.files, repository.source, running=running, catalog=open_log(repository))
 
 
 def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
@@ -170,13 +168,16 @@ def _timelines(seen: Survey) -> Iterator[TimelineInfo]:
 # --- JSON ----------------------------------------------------------------------------------------
 
 
-def listing_json(repository: RepositoryFiles, keep: Keep, now_ns: int, running: str = "") -> dict[str, Any]:
+def listing_json(
+    repository: RepositoryFiles, keep: Keep, now_ns: int, report: Verification | None = None
+) -> dict[str, Any]:
     """The listing as the JSON document that the module describes."""
-    seen = _survey(repository, running)
-    listing = list_repository(repository, keep, now_ns, running, seen)
+    report = report or verify(repository, QUICK)
+    assert report.log is not None
+    listing = list_repository(repository, keep, now_ns, report)
     return {
         "repo": listing.location,
-        **survey_facts(seen, listing.problems),
+        **survey_facts(report.log, listing.problems),
         "backups": [_backup_json(backup) for backup in listing.backups],
         "checks": [_check_json(check) for check in listing.checks[:_CHECKS_SHOWN]],
         "drills": [_check_json(check) for check in listing.checks if check.kind != READ and not check.error],

@@ -150,9 +150,9 @@ class RepositoryFiles:
             for published in list_published(self.files, self.snapshots)
         ]
 
-    def find(self, wanted: str) -> Backup:
+    def find(self, wanted: str, listed: list[Backup] | None = None) -> Backup:
         """The backup with this id or name; `latest` is the newest complete one. NotFound if there is none."""
-        found = self.backups()
+        found = self.backups() if listed is None else listed
         for backup in found:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and backup.is_complete):
                 return backup
@@ -194,10 +194,6 @@ class RepositoryFiles:
         for error in corrupt.values():
             raise error
         return good
-
-    def corrupt_records(self) -> list[Corrupt]:
-        """An error for each corrupt record of any kind."""
-        return [error for kind in KINDS for error in self.records(kind).corrupt.values()]
 
     def marked(self) -> Marked:
         """What the `condemned` records name."""

@@ -1,34 +1,28 @@
-"""Proves a repository: reads every byte of it, restores from it, and compares the rows.
+"""The verification engine. Every check of a repository is `verify` with a `Scope`.
 
-`check_repository` finds every file that is damaged, missing, foreign or under a wrong name. `prove_backup`
-then restores the state of a backup from the backup before it and the log, with the code of `wal-replay`. The
-result must have the rows of the backup itself, and those that the cluster had counted. No running cluster is
-needed.
+Scopes differ in which parts they read, and how deeply. What counts as a problem in a part is decided once, in
+`integrity.py` and `recovery/`. A report lists what was not checked, so no check passes by leaving work out.
+No running cluster is needed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import posixpath
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Literal, NamedTuple
 
-from neumann.archive.sources import source
-from neumann.backup.extent import missing_log
-from neumann.backup.repository import (
-    BACKUP,
-    BEGUN,
-    CHECK,
-    CLUSTER,
-    CONDEMNED,
-    COPY,
-    LOG,
-    PIN,
-    Backup,
-    RepositoryFiles,
-)
+from neumann.archive.sources import Source
+from neumann.backup import integrity
+from neumann.backup.checks import DRILL, READ, RESTORE, Check, write_check
+from neumann.backup.drill import DrillResult, restore_backup, run_drill
+from neumann.backup.expire import mark
+from neumann.backup.extent import note_log
+from neumann.backup.known_log import open_log
+from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.env.clock import sleep
 from neumann.env.doors import Env
-from neumann.env.files import naming
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
@@ -39,256 +33,274 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format import names
-from neumann.format.ids import Timeline
-from neumann.format.manifest import TableRef
-from neumann.format.times import time_text
+from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
+from neumann.recovery.coverage import NO_CLUSTER, ClusterView, recoverable
 from neumann.recovery.path import Survey, survey
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.replay import ContentSummary, read_content
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import Target, TargetKind
-from neumann.snapshot.publish import table_path
-from neumann.store.table_reader import Table
+from neumann.recovery.replay import ContentSummary
+from neumann.runtime import file_env
 
-_JOBS = 4
-
-
-class Found(NamedTuple):
-    """What a repository has. `wrong` is empty if every file is good."""
-
-    survey: Survey
-    wrong: list[NeumannError]
-    bytes: int
+_PERMANENT = (ArchiveGap, BeyondArchive, Corrupt, FormatTooNew, NotFound, WrongHistory)
+"""Problems of the repository itself. Other errors, such as a full scratch disk, are raised and not
+recorded."""
+_ERROR_CHARS_MAX = 1000
+_RECHECK_S = 2.0
+_LOG_REMEDY = "copy the file from a node that has it; neumann-admin wal-list shows what is still restorable"
 
 
-def check_repository(
-    repository: RepositoryFiles, running: str = "", progress: Progress | None = None
-) -> Found:
-    """Read every byte: the log, each table once, manifests and records. `running` is the timeline of a
-    cluster that runs."""
-    wrong: list[NeumannError] = []
-    for kind in (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, LOG, PIN):
-        with _noting(wrong):
-            repository.read_records(kind)
-    with contextlib.suppress(Corrupt):  # noted already
-        wrong += missing_log(repository)
-    if any(isinstance(error, Corrupt) for error in wrong):
-        backups = repository.backups(with_records=False)
-    else:
-        backups = repository.backups()
-        wrong += _missing_backups(repository, backups)
-    wrong += _unusable(repository, backups)
-    tables = _tables(repository, backups)
-    size = sum(repository.files.stat(path).size_bytes for path in tables)
-    done = 0
-    for path, ref in tables.items():
-        with _noting(wrong), naming(path):
-            table = Table(repository.files, path, ref)
-            table.check()
-            done += table.file_bytes
-        if progress is not None:
-            progress(done, size)
-    wrong += _damaged_rest(repository, tables)
-    where = source(repository.files, repo=repository.location)
-    log = survey(repository.files, where, bodies=True, running=running)
-    wrong += log.check.wrong + log.unreachable + list(_missing_histories(repository, log))
-    with _noting(wrong):
-        wrong += _foreign_records(repository, log)
-    return Found(log, wrong, done + sum(run.bytes for run in log.check.ranges))
+class Scope(NamedTuple):
+    """What to check."""
+
+    log: Literal["", "headers", "bytes"] = ""
+    since_ns: int = 0
+    """Of log that is older than this, only the headers are read."""
+    backups: bool = False
+    """Records and manifests, and that the files that they name exist."""
+    tables: Literal["", "checksums", "rows"] = ""
+    """The table files of all backups."""
+    backup: str = ""
+    """The id or name of a backup, or "latest": its rows are compared with those that the cluster counted."""
+    every_backup: bool = False
+    """The same for all backups."""
+    restore: Literal["", "backup", "drill"] = ""
+    """Rebuild that one backup from the log. A drill also restores the latest state, and a random one."""
+    cluster: bool = False
+    """Compare the log with what the cluster has archived."""
+    may_be_empty: bool = False
+    """Otherwise an empty repository is NotFound: a check of nothing must not succeed."""
+    record: bool = False
+    """Store the result for that one backup in the repository. Retention counts from verified backups."""
+
+    @property
+    def kind(self) -> str:
+        """The kind of its record."""
+        return {"": READ, "backup": RESTORE, "drill": DRILL}[self.restore]
 
 
-@contextlib.contextmanager
-def _noting(wrong: list[NeumannError]) -> Iterator[None]:
-    """Note damage, and go on. An error that may pass is raised."""
-    try:
-        yield
-    except (Corrupt, FormatTooNew) as error:
-        wrong.append(error)
-    except FileNotFoundError as error:
-        wrong.append(Corrupt(f"{error.filename} is gone"))
+QUICK = Scope(log="headers", backups=True)
+LOG = Scope(log="bytes", cluster=True)
+ONE_BACKUP = Scope(backups=True, backup="latest", record=True)
+CHECKSUMS = Scope(log="bytes", backups=True, tables="rows", cluster=True)
+FULL = Scope(log="bytes", backups=True, tables="checksums", backup="latest", cluster=True, record=True)
+RESTORE_TEST = FULL._replace(restore="backup")
+FULL_DRILL = FULL._replace(restore="drill")
 
 
-def _missing_backups(repository: RepositoryFiles, backups: list[Backup]) -> Iterator[NeumannError]:
-    """`remove_backup` removes the record first. So a record without a backup tells of a loss."""
-    there = {backup.id for backup in backups}
-    for name in repository.read_records(BACKUP):
-        if name not in there:
-            yield Corrupt(f"{repository.snapshots}/{name} is gone, and no expire has deleted it")
+@dataclass
+class Verification:
+    """The result of a check. Each problem is an error of `neumann.errors`, with a remedy where there is
+    one."""
+
+    problems: list[NeumannError] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+    """What was not checked, because it is out of scope or could not be checked."""
+    seconds: float = 0.0
+    drill: DrillResult | None = None
+    running: str = field(default="", repr=False)
+    """The timeline of the running cluster, if that is known."""
+    log: Survey | None = field(default=None, repr=False)
+    backups: list[Backup] = field(default_factory=list, repr=False)
+    backup: Backup | None = field(default=None, repr=False)
+    """The one that `Scope.backup` names."""
+    contents: dict[str, ContentSummary] = field(default_factory=dict, repr=False)
+    """The rows of the backups that were read, by id."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether no problem was found in what was checked."""
+        return not self.problems
+
+    def intact_backups(self) -> list[Backup]:
+        """The complete backups none of whose table files was found corrupt."""
+        corrupt = _corrupt_tables(self.problems)
+        return [backup for backup in self.backups if backup.is_complete and not backup.tables & corrupt]
 
 
-def _unusable(repository: RepositoryFiles, backups: list[Backup]) -> Iterator[NeumannError]:
-    """Backups that lack a file. One without a manifest may be on its way, or left over by a killed writer. A
-    condemned one may be half deleted."""
-    with contextlib.suppress(Corrupt):  # noted already
-        begun = {name.rpartition(".")[0] for name in repository.read_records(BEGUN)}
-        recorded = set(repository.read_records(BACKUP))
-        condemned = {path for one in repository.read_records(CONDEMNED).values() for path in one["files"]}
-        for backup in backups:
-            if backup.published.path.removeprefix(f"{repository.location}/") in condemned:
-                continue
-            if not backup.is_complete and (backup.id not in begun or backup.id in recorded):
-                remedy = "copy it again; or delete its directory, if it is no backup"
-                yield Corrupt(f"{backup.published.path}: {backup.published.damage}", remedy=remedy)
+def verify(
+    repository: RepositoryFiles | Source,
+    scope: Scope,
+    *,
+    env: Env | None = None,
+    cluster: ClusterView = NO_CLUSTER,
+    progress: Progress | None = None,
+) -> Verification:
+    """Check a repository, or only the log of a `Source`, which is read through `env`.
 
-
-def _tables(repository: RepositoryFiles, backups: list[Backup]) -> dict[str, TableRef]:
-    """The path of each table, once: backups share them, by hard links or in `tables/`."""
-    files = repository.files
-    found: dict[str, TableRef] = {}
-    known: set[tuple[str, int, int]] = set()
-    for backup in backups:
-        for ref in backup.manifest.tables if backup.manifest is not None else ():
-            path = table_path(files, backup.published.path, ref.digest)
-            with contextlib.suppress(FileNotFoundError):
-                stat = files.stat(path)
-                # Another host tells no inode. There a table with as many names as backups is one file.
-                shared = stat.inode or (stat.links if stat.links > 1 else 0)
-                key = (ref.name, stat.size_bytes, shared)
-                if shared and key in known:
-                    continue
-                known.add(key)
-                found[path] = ref
-    return found
-
-
-def _damaged_rest(repository: RepositoryFiles, known: Mapping[str, TableRef]) -> Iterator[NeumannError]:
-    """Damaged files in `tables/` that no backup needs now: the next one might."""
-    pool = f"{repository.location}/{names.TABLES}"
-    for name in repository.files.list(pool):
-        path, digest = f"{pool}/{name}", names.parse_table(name)
-        if path in known or digest is None:
-            continue
-        try:
-            table = Table(repository.files, path, None)
-            table.check()
-            if table.ref.digest != digest:
-                yield Corrupt(f"{path}: is the table {table.ref.name} under another name")
-        except (Corrupt, FormatTooNew) as error:
-            yield error
-        except FileNotFoundError:
-            continue  # expired meanwhile
-
-
-def _missing_histories(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
-    """A backup's manifest has the history of its timeline too, so a restore may do without the file."""
-    listed = set(repository.files.list(f"{repository.location}/{names.WAL}"))
-    for timeline in sorted({segment.timeline for segment in log.catalog.files}):
-        if names.history_name(timeline) not in listed:
-            yield ArchiveGap(f"{repository.location}/{names.WAL}/{names.history_name(timeline)} is missing")
-
-
-def _foreign_records(repository: RepositoryFiles, log: Survey) -> Iterator[NeumannError]:
-    clusters = {cluster_id.hex() for cluster_id in log.catalog.cluster_ids()}
-    timelines = {str(timeline) for timeline in log.catalog.histories}
-    for kind in (BACKUP, CHECK, CLUSTER):
-        for name, record in repository.read_records(kind).items():
-            if not {record.get("cluster_id")} <= clusters | {None} or (
-                kind == CHECK and record["timeline"] not in timelines
-            ):
-                yield WrongHistory(f"the record {kind}/{name} in {repository.location} is of another cluster")
-
-
-def condemn_damaged(repository: RepositoryFiles, wrong: Sequence[NeumannError], now_ns: int) -> None:
-    """Let no later backup use a damaged table: `backup-create` brings it again. This deletes nothing."""
-    paths = {str(error.detail.get("path", "")) for error in wrong}
-    damaged = {name for path in paths if names.parse_table(name := posixpath.basename(path))}
-    if not damaged:
-        return
-    folders = [f"{names.SNAPSHOTS}/{name}" for name in repository.files.list(repository.snapshots)]
-    files = [f"{folder}/{name}" for folder in (names.TABLES, *folders) for name in sorted(damaged)]
-    record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": files}
-    repository.write_record(CONDEMNED, repository.token.hex(), record)
-
-
-# --- restores ------------------------------------------------------------------------------------
-
-
-def read_backup(repository: RepositoryFiles, backup: Backup) -> ContentSummary:
-    """Every row of a backup. Corrupt if a byte has changed, or if the cluster had counted other rows."""
-    if backup.manifest is None or not backup.is_complete:
-        raise Corrupt(f"{backup.published.path}: {backup.published.damage}")
-    found = read_content(repository.files, backup.published.path, backup.manifest)
-    if backup.rows is not None:
-        counted = ContentSummary(backup.rows, backup.content_digest)
-        _compare(f"the backup {backup.id}", found, f"{backup.counted_by} counted", counted)
-    return found
-
-
-async def prove_backup(
-    env: Env, repository: RepositoryFiles, backup: Backup, content: ContentSummary, scratch: str
-) -> RestoreReport:
-    """Restore the state of the backup from the one before it and the log. If there is no log up to it,
-    restore the backup itself. Corrupt if the rows are others than `content`."""
-    assert backup.manifest is not None
-    timeline = backup.manifest.history.timeline
-    index = backup.manifest.point.index
-    target = Target(TargetKind.INDEX, f"index {index}", index=index)
-    try:
-        report = await restore_to(env, repository, target, timeline, scratch, without=backup.id)
-    except (ArchiveGap, BeyondArchive, NotFound):
-        # Every file was good and none is missing. So the log never reached back to an earlier backup, or has
-        # expired.
-        report = await restore_to(env, repository, target, timeline, scratch)
-    restored = ContentSummary(report.restored.rows, report.restored.digest)
-    _compare(f"the backup {backup.id}", content, "the log leads to", restored)
+    `progress` counts bytes. NotFound if there is nothing to check, or no such backup.
+    """
+    env = env or file_env()
+    started_ns, begun_ns = env.clock.wall_ns(), env.clock.monotonic_ns()
+    if isinstance(repository, RepositoryFiles):
+        env = replace(env, backends=repository.files)
+    report = _check_files(env, repository, scope, cluster, progress)
+    if isinstance(repository, RepositoryFiles):
+        if scope.record and scope.log and not report.ok:
+            sleep(_RECHECK_S)  # a concurrent upload or expiry can look like a problem for a moment
+            report = _check_files(env, repository, scope, cluster, progress)
+        _check_rows(repository, scope, report)
+        _test_restores(env, repository, scope, report, started_ns)
+        if report.drill is not None and cluster.has_all(report.drill.index):
+            report.drill = replace(report.drill, rpo_s=0.0)
+        if scope.record:
+            _record(repository, scope, report, env.clock.wall_ns())
+    if scope.cluster and cluster.refusal is not None:  # after the record: the repository is not at fault
+        report.problems.append(cluster.refusal)
+    report.skipped += _out_of_scope(scope, cluster)
+    report.seconds = round((env.clock.monotonic_ns() - begun_ns) / NS_PER_S, 3)
     return report
 
 
-async def restore_to(
+def _check_files(
     env: Env,
-    repository: RepositoryFiles,
-    target: Target,
-    timeline: Timeline | None,
-    scratch: str,
-    *,
-    without: str = "",
-) -> RestoreReport:
-    """Restore into a new directory below `scratch`, as a cluster of its own, and remove it again."""
-    root = f"{scratch}/restored"
-    request = Request(
-        target,
-        root,
-        "drill",
-        "127.0.0.1:1",
-        repo=repository.location,
-        timeline=str(timeline) if timeline is not None else "",
-        to=root,
-        as_new_cluster=True,
-        place_alone=True,
-        without=without,
-        jobs=1 if repository.location.startswith("/") else _JOBS,
-    )
-    try:
-        return await restore(env, plan_restore(env, request))
-    finally:
-        env.disk.remove_tree(root)
-
-
-def random_target(log: Survey, choose: Callable[[int], int]) -> tuple[Target, Timeline] | None:
-    """An entry of the newest line of history that can be restored. `choose(n)` returns a number below n. None
-    if there is no log on it."""
-    if log.latest is None:
-        return None
-    timeline = log.latest.timeline
-    ranges = [
-        range(max(window.first_index, segment.first_index), min(window.last_index, end) + 1)
-        for window in log.recoverable.get(str(timeline), ())
-        for segment in log.catalog.segments(timeline)
-        if (end := log.catalog.scan(segment, bodies=False).last.index)
-    ]
-    indexes = list(filter(None, ranges))
-    if not indexes:
-        return None
-    some = indexes[choose(len(indexes))]
-    index = some[choose(len(some))]
-    return Target(TargetKind.INDEX, f"index {index}", index=index), timeline
-
-
-def _compare(what: str, one: ContentSummary, who: str, other: ContentSummary) -> None:
-    if one != other:
-        raise Corrupt(
-            f"{what} has {one.rows} rows with the digest {one.digest.hex()[:16]}, and {who} {other.rows} "
-            f"with {other.digest.hex()[:16]}",
-            remedy="restore from another backup; verify-checksums on each node tells which one is right",
+    repository: RepositoryFiles | Source,
+    scope: Scope,
+    cluster: ClusterView,
+    progress: Progress | None,
+) -> Verification:
+    report = Verification(running=cluster.timeline)
+    if isinstance(repository, Source):
+        _check_log(env, None, repository, scope, cluster, report)
+        return report
+    if scope.backups:
+        report.backups, report.problems, report.skipped = integrity.check_backups(repository)
+    if scope.tables:
+        decode = scope.tables == "rows"
+        report.problems += integrity.check_tables(
+            repository, report.backups, decode=decode, progress=progress
         )
+    if scope.log:
+        _check_log(env, repository, repository.source, scope, cluster, report)
+    if scope.backups:
+        catalog = report.log.catalog if report.log is not None else None
+        report.problems += integrity.check_owner_of_records(repository, report.backups, catalog)
+    return report
+
+
+def _check_log(
+    env: Env,
+    repository: RepositoryFiles | None,
+    source: Source,
+    scope: Scope,
+    cluster: ClusterView,
+    report: Verification,
+) -> None:
+    files, bodies = env.backends, scope.log == "bytes"
+    cached = open_log(repository) if repository is not None and not bodies else None
+    log = report.log = survey(
+        files, source, bodies=bodies, since_ns=scope.since_ns, running=cluster.timeline, catalog=cached
+    )
+    if log.catalog.is_empty and not report.backups and report.ok and not scope.may_be_empty:
+        where = source.wal_directory or source.snapshot_directory
+        where = where or (repository.location if repository is not None else names.WAL)
+        raise NotFound(f"{where} holds no log{' and no backup' * scope.backups}", remedy="is it mounted?")
+    problems = list(log.check.wrong)
+    if repository is not None or source.snapshot_directory:
+        problems += log.unreachable
+    else:
+        report.skipped.append("whether a snapshot leads to the end of the log: none was named")
+    if scope.cluster and cluster.archived is not None:
+        if problems:
+            report.skipped.append("the comparison with the cluster, because of the problems in the log")
+        else:
+            with _collecting(problems):
+                recoverable(files, source, cluster.archived, log.catalog)
+    if repository is not None:
+        problems += integrity.check_log_files(repository, log.catalog)
+    for problem in problems:
+        problem.remedy = problem.remedy or _LOG_REMEDY
+    report.problems += problems
+    report.skipped += [f"{log.catalog.directory}/{name}: not a log file" for name in log.catalog.unknown]
+
+
+def _check_rows(repository: RepositoryFiles, scope: Scope, report: Verification) -> None:
+    chosen = [backup for backup in report.backups if backup.is_complete] if scope.every_backup else []
+    if scope.backup:
+        try:
+            report.backup = repository.find(scope.backup, report.backups)
+            chosen = chosen or [report.backup]
+        except NotFound:
+            is_required = scope.backup != "latest" or scope.restore or not scope.log
+            if is_required and report.ok:
+                raise
+            report.skipped.append(f"the rows of backup {scope.backup}: there is none")
+    for backup in chosen:
+        with _collecting(report.problems):
+            report.contents[backup.id] = integrity.read_backup(repository, backup)
+
+
+def _test_restores(
+    env: Env, repository: RepositoryFiles, scope: Scope, report: Verification, started_ns: int
+) -> None:
+    if not scope.restore:
+        return
+    if not report.ok or report.backup is None or report.log is None:
+        report.skipped.append("the restore test, because of the problems in the files")
+        return
+    with _collecting(report.problems):
+        restore_backup(env, repository, report.backup, report.contents[report.backup.id])
+        if scope.restore == "drill":
+            report.drill = run_drill(env, repository, report.log, started_ns)
+
+
+@contextlib.contextmanager
+def _collecting(problems: list[NeumannError]) -> Iterator[None]:
+    try:
+        yield
+    except _PERMANENT as error:
+        if all(error.message != known.message for known in problems):
+            problems.append(error)
+
+
+def _out_of_scope(scope: Scope, cluster: ClusterView) -> Iterator[str]:
+    if scope.log != "bytes":
+        yield "the log, except its headers" if scope.log else "the log"
+    elif scope.since_ns:
+        yield f"the log before {time_text(scope.since_ns)}, except its headers"
+    if not scope.backups:
+        yield "backups, their table files and records"
+    elif not scope.tables:
+        yield "the table files of other backups" if scope.backup else "the table files of backups"
+    if not scope.restore:
+        yield "a restore"
+    if not scope.log:
+        return
+    what = "whether the log reaches as far as the cluster has archived"
+    if not scope.cluster:
+        yield what
+    elif cluster.archived is None:
+        yield f"{what}: {cluster.failure.message if cluster.failure else 'no node was named'}"
+    elif cluster.failure is not None:
+        yield f"{what} since its last snapshot: {cluster.failure.message}"
+
+
+def _record(repository: RepositoryFiles, scope: Scope, report: Verification, now_ns: int) -> None:
+    """Store the result, where `backup-list`, retention and the cluster's status find it."""
+    if report.ok and scope.log:
+        note_log(repository)
+    if (backup := report.backup) is not None:
+        drill, published = report.drill, backup.published
+        check = Check(
+            backup.id,
+            scope.kind,
+            now_ns,
+            "; ".join(error.message for error in report.problems)[:_ERROR_CHARS_MAX],
+            str(backup.manifest.history.timeline) if backup.manifest is not None else "",
+            *((drill.index, drill.time_ns) if drill else (published.index, published.time_ns)),
+            *((drill.rto_s, drill.rpo_s) if drill else (None, None)),
+        )
+        write_check(repository, check)
+    _mark_corrupt_tables(repository, report.problems, now_ns)
+
+
+def _mark_corrupt_tables(repository: RepositoryFiles, problems: list[NeumannError], now_ns: int) -> None:
+    """Keep later backups from reusing a corrupt table file: they upload it again. This deletes nothing."""
+    if not (corrupt := _corrupt_tables(problems)):
+        return
+    folders = [f"{names.SNAPSHOTS}/{name}" for name in repository.files.list(repository.snapshots)]
+    files = [f"{folder}/{name}" for folder in (names.TABLES, *folders) for name in sorted(corrupt)]
+    mark(repository, files, now_ns, corrupt=True)
+
+
+def _corrupt_tables(problems: list[NeumannError]) -> set[str]:
+    paths = (str(error.detail.get("path", "")) for error in problems)
+    return {name for path in paths if names.parse_table(name := posixpath.basename(path))}

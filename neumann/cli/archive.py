@@ -5,25 +5,24 @@ archive-flush, archive-check and archive-stop ask a node. push.py has wal-push, 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
 import click
 
 from neumann.archive.read_back import read_back
-from neumann.archive.sources import Source
+from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
+from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
     ArchiveOptions,
     archive_options,
-    ask_archived,
     check_is_archive,
     configured_repo,
     find_source,
+    open_repository,
     places,
-    read_archived,
 )
 from neumann.env import Files
 from neumann.errors import NeumannError, WrongHistory
@@ -32,7 +31,7 @@ from neumann.format.times import time_text
 from neumann.recovery import search as search_engine
 from neumann.recovery.catalog import Catalog, exit_code_of
 from neumann.recovery.coverage import Archived, recoverable
-from neumann.recovery.path import Survey, survey
+from neumann.recovery.path import Survey
 from neumann.recovery.search import Query, search
 from neumann.recovery.summary import survey_facts, window_facts
 from neumann.recovery.targets import parse_time
@@ -44,12 +43,11 @@ from neumann.recovery.targets import parse_time
 @archive_options
 def wal_list(call: Call, archive: ArchiveOptions) -> None:
     """Print what an archive covers, from its headers: what can be restored, restore points, gaps."""
-    said = ask_archived(call)
-    with places() as files:
-        found, wrong = survey_archive(call, files, archive, said)
-        wrong += compare(files, find_source(call, files, archive), said, found, wrong)
-        body = survey_facts(found, wrong)
-    call.show(body, lambda: survey_text(found, body))
+    report = _check_log(call, archive, Scope(log="headers", cluster=True, may_be_empty=True))
+    assert report.log is not None
+    body = survey_facts(report.log, report.problems)
+    lines = _survey_lines(report.log, body) or ["the archive is empty"]
+    call.show(body, lambda: "\n".join([*lines, *_problem_lines(body)]))
 
 
 @verb("wal-verify")
@@ -65,49 +63,28 @@ def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
     It also compares with what the configured node knows: it exits 4 if a new machine could not restore from
     there all that the cluster has archived, and 6 if the archive has other rows or is another cluster's.
     """
-    since_ns = parse_time(since) if since else 0
-    said = ask_archived(call)
+    report = _check_log(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0))
+    log = report.log
+    assert log is not None
+    body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
+    read = f"{log.check.files_read} of {len(log.catalog.files)} files read to the last byte"
+    finish(call, report, body, [*_survey_lines(log, body), read])
+
+
+def _check_log(call: Call, archive: ArchiveOptions, scope: Scope) -> Verification:
     with places() as files:
-        found, wrong = survey_archive(call, files, archive, said, bodies=True, since_ns=since_ns)
-        check_is_archive(found.catalog)
-        wrong += compare(files, find_source(call, files, archive), said or read_archived(call), found, wrong)
-        body = {**survey_facts(found, wrong), "checked_files": found.check.files_read}
-    read = f"{found.check.files_read} of {len(found.catalog.files)} files read to the last byte"
-    call.show(body, lambda: f"{survey_text(found, body)}\n{read}, {len(wrong)} things wrong")
-    _exit(wrong)
+        source = find_source(call, files, archive)
+    if archive.wal_dir:
+        return check(call, source, scope)
+    with open_repository(call, archive.repo) as repository:
+        return check(call, repository, scope)
 
 
-def survey_archive(
-    call: Call,
-    files: Files,
-    archive: ArchiveOptions,
-    said: Archived | None,
-    *,
-    bodies: bool = False,
-    since_ns: int = 0,
-) -> tuple[Survey, list[NeumannError]]:
-    """What the archive has, and what is wrong with it. If snapshots are there, it is wrong that none can
-    begin a restore to the log's end."""
-    source, running = find_source(call, files, archive), said.timeline if said else ""
-    found = survey(files, source, bodies=bodies, since_ns=since_ns, running=running)
-    is_whole = bool(archive.snapshot_dir or configured_repo(call, archive))
-    return found, found.check.wrong + (found.unreachable if is_whole else [])
+def _problem_lines(body: dict[str, Any]) -> list[str]:
+    return [f"PROBLEM {output.one_line(what)}" for what in body["wrong"]]
 
 
-def compare(
-    files: Files, source: Source, said: Archived | None, found: Survey, wrong: Sequence[NeumannError]
-) -> list[NeumannError]:
-    """What this archive lacks of what the running cluster has archived, unless an error says so already."""
-    if said is None or wrong:
-        return []
-    try:
-        recoverable(files, source, said, found.catalog)
-    except NeumannError as error:
-        return [error]
-    return []
-
-
-def survey_text(found: Survey, body: dict[str, Any]) -> str:
+def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     text = [f"cluster {cluster_id}" for cluster_id in body["clusters"]]
     if len(body["lines"]) > 1:
         columns = ("timeline", "made", "restored to", "last entry", "writes", "")
@@ -137,10 +114,7 @@ def survey_text(found: Survey, body: dict[str, Any]) -> str:
         f"part         {tail['first_index']:,} .. {tail['last_index']:,} as received, {tail['path']}"
         for tail in body["tails"]
     ]
-    text += [f"WRONG {output.one_line(what)}" for what in body["wrong"]]
-    text += [f"note  {output.one_line(note)}" for note in body["notes"]]
-    text += [f"not a file of the archive: {output.one_line(name)}" for name in body["unknown_files"]]
-    return "\n".join(text) or "the archive is empty"
+    return text + [f"note  {output.one_line(note)}" for note in body["notes"]]
 
 
 @verb("wal-search")
@@ -190,7 +164,8 @@ def wal_search(
     ]
     body = {"entries": entries, "more": len(found) > limit, "wrong": [str(error) for error in wrong]}
     call.show(body, lambda: _search_text(body))
-    _exit(wrong)
+    if wrong:
+        click.get_current_context().exit(exit_code_of(wrong))
 
 
 def _search_text(body: dict[str, Any]) -> str:
@@ -201,7 +176,7 @@ def _search_text(body: dict[str, Any]) -> str:
     text = [output.table(("index", "time", "timeline", "op", "row", ""), rows)] if rows else ["nothing found"]
     if body["more"]:
         text.append("there are more: --limit, or a later --from")
-    return "\n".join(text + [f"WRONG {output.one_line(what)}" for what in body["wrong"]])
+    return "\n".join(text + _problem_lines(body))
 
 
 def _remark(entry: dict[str, Any]) -> str:
@@ -211,11 +186,6 @@ def _remark(entry: dict[str, Any]) -> str:
     if entry["conditional"]:
         remarks.append("conditional")
     return ", ".join(remarks)
-
-
-def _exit(wrong: Sequence[NeumannError]) -> None:
-    if wrong:
-        click.get_current_context().exit(exit_code_of(wrong))
 
 
 # --- requests to the leader ----------------------------------------------------------------------

@@ -6,10 +6,11 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, verb
-from neumann.cli.directories import NodeOptions, changing, find_node, give_to_owner
+from neumann.cli.directories import NodeOptions, changing, find_node
 from neumann.cli.recovery import begin, next_steps
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
+from neumann.env.owner import give_to_owner
 from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.recovery import swap

@@ -107,8 +107,8 @@ def _look_into_repo(call: Call, status: dict[str, Any]) -> None:
 
 
 def _read_repo(call: Call, status: dict[str, Any]) -> dict[str, Any]:
-    from neumann.cli.directories import ArchiveOptions, archived_in, find_source, places
-    from neumann.recovery.coverage import recoverable
+    from neumann.cli.directories import ArchiveOptions, find_source, places
+    from neumann.recovery.coverage import archived_in, recoverable
     from neumann.recovery.summary import window_facts
 
     try:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import os
 import re
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -21,18 +22,19 @@ from neumann.backends.router import Backends
 from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.config import Config, NodeConfig
-from neumann.env import Files
-from neumann.env.disk import RealDisk, link_out_of
+from neumann.env import Env, Files
+from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
-from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, NotFound, RefusedByState
-from neumann.format import names
+from neumann.env.owner import check_links, give_to_owner
+from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, NotFound, Unavailable
 from neumann.format.names import Paths
 
 if TYPE_CHECKING:
     from neumann.archive.sources import Source
     from neumann.backup.repository import RepositoryFiles
     from neumann.recovery.catalog import Catalog
-    from neumann.recovery.coverage import Archived
+    from neumann.recovery.coverage import ClusterView
+    from neumann.recovery.targets import Target
 
 _ASK_TIMEOUT_S = 3.0
 _TOKEN_BYTES = 8
@@ -47,10 +49,10 @@ _TARGET_OPTIONS = (
     click.option(
         "--until",
         metavar="TIME|latest",
-        help="A time with its zone. Entries of exactly this time are restored too.",
+        help='A time with its zone, or like "10 minutes ago". Entries of exactly this time are included.',
     ),
     click.option("--until-index", type=click.IntRange(0), metavar="N", help="The last entry to restore."),
-    click.option("--until-name", metavar="NAME", help="A restore point."),
+    click.option("--until-name", metavar="NAME", help="A restore point, or the name or id of a backup."),
     click.option("--exclusive", is_flag=True, help="Stop just before the target."),
     click.option(
         "--timeline",
@@ -110,12 +112,6 @@ _OF_ARCHIVES = re.compile(
 """What may be in a place that is read. A person may keep other things beside it."""
 
 
-def check_links(root: str, remedy: str, names: re.Pattern[str] = re.compile(".*")) -> None:
-    """Refuse a directory with a link that leads out of it: root would read or write there."""
-    if link := link_out_of(root, names):
-        raise RefusedByState(f"{link} is a link that leads out of {root}", remedy=remedy)
-
-
 def place_name(path: str | None) -> str:
     """The same as `local`, for a place that is written."""
     return resolve(path) if path else ""
@@ -131,6 +127,11 @@ class ArchiveOptions(NamedTuple):
     wal_dir: str | None = None
     snapshot_dir: str | None = None
 
+    @property
+    def is_given(self) -> bool:
+        """Whether any of them was given."""
+        return self != ArchiveOptions()
+
 
 archive_options = functools.partial(_with, _ARCHIVE_OPTIONS, "archive", ArchiveOptions)
 
@@ -143,6 +144,18 @@ class TargetOptions(NamedTuple):
     until_name: str | None = None
     exclusive: bool = False
     timeline: str = ""
+
+    @property
+    def is_given(self) -> bool:
+        """Whether any of them was given."""
+        return self != TargetOptions()
+
+    def parse(self, backup: str | None = None) -> Target:
+        """BadInput unless there is exactly one target."""
+        from neumann.recovery.targets import parse_target
+
+        named = self.until, self.until_index, self.until_name
+        return parse_target(*named, self.exclusive, backup=backup, now_ns=time.time_ns())
 
 
 target_options = functools.partial(_with, _TARGET_OPTIONS, "target", TargetOptions)
@@ -182,44 +195,43 @@ def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
         yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES))
 
 
-def ask_archived(call: Call) -> Archived | None:
-    """What the running cluster says about its archive. None if no node is configured, or none answers."""
+@contextlib.contextmanager
+def open_archive(call: Call, repo: str) -> Iterator[tuple[Env, RepositoryFiles | None]]:
+    """What a restore reads from: the repository `repo`, or with "" the directories of --wal-dir."""
+    from neumann.runtime import file_env
+
+    if repo:
+        with open_repository(call, repo) as repository:
+            yield file_env(repository.files), repository
+    else:
+        with places() as files:
+            yield file_env(files), None
+
+
+def ask_cluster(call: Call) -> ClusterView:
+    """What the configured node knows about its archive: from its status, or else from its data directory."""
+    from neumann.recovery.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
+
     if call.admin is None and call.config is None:
-        return None
+        return NO_CLUSTER
     try:
         status = replace(call, timeout_s=min(call.timeout_s, _ASK_TIMEOUT_S)).node.get("/admin/status").body
-    except NeumannError:
-        return None
-    return archived_in(status) if "cluster_id" in status else None
+        if "cluster_id" in status:
+            is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
+            return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)
+        failure: NeumannError = Unavailable("the node is not a member of a cluster")
+    except NeumannError as error:
+        failure = error
+    stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
+    return ClusterView(stored, is_running=False, failure=failure)
 
 
-def read_archived(call: Call) -> Archived | None:
-    """What the newest snapshot of the configured node says, for a stopped node. None if there is none."""
-    from neumann.recovery.coverage import Archived
-    from neumann.store.manifests import load_newest
-
-    if call.config is None:
-        return None
-    try:
-        manifest = load_newest(RealDisk(), Paths(call.config.node.data_dir).store)
-    except (NeumannError, OSError):
-        return None
-    if manifest is None:
-        return None
-    history, archiving = manifest.history, manifest.archiving
-    through = archiving.through if archiving.on else 0
-    known = manifest.point.index, manifest.point.chain
-    return Archived(history.cluster_id, str(history.timeline), through, known)
-
-
-def archived_in(status: Mapping[str, Any]) -> Archived:
-    """What this answer of `GET /admin/status` says about the archive."""
-    from neumann.recovery.coverage import Archived
-
-    archive, cluster_id = status["archive"], bytes.fromhex(status["cluster_id"])
-    through, chain = archive["through"] if archive["on"] else 0, archive.get("chain")
-    known = (through, chain) if through and chain is not None else None  # an older release names no chain
-    return Archived(cluster_id, status["timeline"], through, known)
+def running_timeline(call: Call) -> str:
+    """The timeline of the running cluster, or "". Warns if a node is there and refuses the request."""
+    cluster = ask_cluster(call)
+    if cluster.refusal is not None:
+        call.note(f"the timeline of the running cluster is unknown: {cluster.refusal}")
+    return cluster.timeline
 
 
 def check_is_archive(catalog: Catalog) -> None:
@@ -276,7 +288,7 @@ def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> LocalNod
 def changing(root: str) -> Iterator[None]:
     """Around work that replaces the state in a data directory: Ctrl-C says whether that was done.
     Refused where a link leads out of the directory."""
-    check_links(root, "move what it leads to into the directory, or mount it there")
+    check_links(root)
     before = _member_in(root)
     try:
         yield
@@ -309,14 +321,3 @@ def _node_id_in(root: str) -> str:
         return read_identity(RealDisk(), Paths(root)).node_id
     except FileNotFoundError:
         return ""
-
-
-def give_to_owner(root: str) -> None:
-    """Give files that root has made in a data directory to its owner; otherwise the server could not run."""
-    if os.geteuid() != 0:
-        return
-    owner = os.stat(root)
-    for directory, below, files in os.walk(root):
-        below[:] = [name for name in below if name not in names.OF_FILE_SYSTEM]
-        for name in [".", *files]:
-            os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -1,43 +1,77 @@
-"""Opens the rows in a data directory or a snapshot, for verbs that read them without a server."""
+"""Rows that are read without a node: from a snapshot, or from a recovery target in the archive."""
 
 from __future__ import annotations
 
-from neumann.config import StoreConfig
+import signal
+
+from neumann.backup.restoring import prepare
+from neumann.cli import output, settings
+from neumann.cli.call import Call
+from neumann.cli.directories import (
+    ArchiveOptions,
+    NodeOptions,
+    TargetOptions,
+    configured_repo,
+    find_node,
+    local,
+    open_archive,
+    running_timeline,
+)
 from neumann.env.disk import RealDisk
-from neumann.errors import NotFound
-from neumann.format.manifest import Manifest
-from neumann.format.names import Paths
-from neumann.snapshot.publish import newest_complete, open_published
-from neumann.snapshot.verify import open_view
-from neumann.store.cache import BlockCache
-from neumann.store.manifests import load_newest
-from neumann.store.view import View
-
-_ATTEMPTS = 3
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput
+from neumann.format.times import time_text
+from neumann.past import PastState, open_newest, open_planned, open_snapshot
+from neumann.recovery.plan import Request
 
 
-def open_snapshot(directory: str) -> tuple[Manifest, View]:
-    """The snapshot in this directory. NotFound if there is none."""
-    manifest = open_published(RealDisk(), directory)
-    return manifest, _view(directory, manifest)
+def open_state(
+    call: Call,
+    archive: ArchiveOptions,
+    target: TargetOptions,
+    *,
+    data_dir: str | None = None,
+    snapshot: str | None = None,
+    stale: bool = False,
+) -> PastState:
+    """The rows that these options name. The caller has checked that one of them is given."""
+    is_past = archive.is_given or target.is_given
+    if stale or (snapshot is not None and (is_past or data_dir is not None)):
+        raise BadInput("--stale, --snapshot, and --data-dir or --until exclude each other", remedy="give one")
+    if is_past:
+        return _open_past(call, archive, target, data_dir)
+    if snapshot is not None:
+        return open_snapshot(RealDisk(), settings.absolute(snapshot))
+    assert data_dir is not None
+    state = open_newest(RealDisk(), settings.absolute(data_dir))
+    taken = time_text(state.time_ns) if state.time_ns else "the beginning"
+    call.note(f"the snapshot at index {state.index:,} of {taken}; later writes are not included")
+    return state
 
 
-def open_newest(root: str) -> tuple[Manifest, View]:
-    """The newest state on disk. A running server may delete files while they are opened: then try again."""
-    disk, paths = RealDisk(), Paths(root)
-    for attempt in range(1, _ATTEMPTS + 1):
-        try:
-            manifest = load_newest(disk, paths.store) if disk.exists(paths.store) else None
-            if manifest is not None:
-                return manifest, _view(paths.store, manifest)
-            published = newest_complete(disk, paths.snapshots) if disk.exists(paths.snapshots) else None
-            if published is not None:
-                return open_snapshot(published.path)
-        except FileNotFoundError:
-            if attempt == _ATTEMPTS:
-                raise
-    raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")
+def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:
+    """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
 
-
-def _view(directory: str, manifest: Manifest) -> View:
-    return open_view(RealDisk(), directory, manifest, BlockCache(StoreConfig().cache_bytes_max))
+    node = find_node(call, NodeOptions(data_dir), needed=False)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
+    with (
+        scratch_directory() as empty,
+        open_archive(call, configured_repo(call, archive)) as (env, repository),
+    ):
+        request = Request(
+            target.parse(),
+            node.data_dir,
+            node.node_id,
+            node.address,
+            repo=repository.location if repository is not None else "",
+            wal_dir=local(archive.wal_dir),
+            snapshot_dir=local(archive.snapshot_dir),
+            timeline=target.timeline,
+            running=running_timeline(call),
+            to=empty,
+            as_new_cluster=True,
+        )
+        plan = prepare(env, request, repository)
+        call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
+        with output.progress("replaying", quiet=call.quiet) as progress:
+            return open_planned(env, plan, progress)

@@ -19,13 +19,13 @@ from neumann.cli.directories import (
     NodeOptions,
     changing,
     find_node,
-    give_to_owner,
     if_log_end_option,
     node_options,
 )
 from neumann.config import Config
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
+from neumann.env.owner import give_to_owner
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths

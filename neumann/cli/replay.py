@@ -2,53 +2,44 @@
 
 from __future__ import annotations
 
-import signal
+import gc
 import sys
-from collections.abc import Coroutine, Mapping
-from dataclasses import replace
+from collections.abc import Mapping
 from typing import Any
 
 import click
 
-from neumann.backends.router import Backends
+from neumann.backup.repository import RepositoryFiles
+from neumann.backup.restoring import prepare
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
     archive_options,
-    ask_archived,
+    ask_cluster,
     changing,
     configured_repo,
     find_node,
-    give_to_owner,
     if_log_end_option,
     local,
     node_options,
+    open_archive,
     place_name,
     target_options,
 )
 from neumann.env import Env
-from neumann.env.disk import RealDisk
-from neumann.errors import Corrupt, NeumannError
-from neumann.format import frame as frame_format
-from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
-from neumann.format.frame import Frame, FrameDamaged, FrameHeader, Kind
+from neumann.env.owner import give_to_owner
+from neumann.errors import NeumannError
 from neumann.format.restored import Restored
-from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.node.judgment import after_beginning
-from neumann.progress import Progress
-from neumann.recovery.catalog import Catalog, SegmentFile
-from neumann.recovery.coverage import Archived, check_end, check_rows, other_rows
-from neumann.recovery.plan import Plan, Request, check_place, plan_restore
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import TargetKind, parse_target
-from neumann.runtime import file_env, real_env
-
-_JOBS = 4
-_OPERATIONS = {PUT: "put", DELETE: "delete"}
+from neumann.recovery.coverage import NO_CLUSTER, other_rows
+from neumann.recovery.entries import EntrySummary, entries_around
+from neumann.recovery.plan import Plan, Request
+from neumann.recovery.restore import PeerReplies, RestoreReport, ask_peers, carry_out
 
 
 @verb("wal-replay", "backup-restore")
+@click.argument("backup", metavar="[BACKUP]", required=False)
 @archive_options
 @node_options
 @target_options
@@ -69,7 +60,7 @@ _OPERATIONS = {PUT: "put", DELETE: "delete"}
     "--jobs",
     type=click.IntRange(1, 64),
     metavar="N",
-    help="Log files to fetch at the same time. Default 4, and 1 from a local directory.",
+    help="Log files to fetch at the same time. Default 16, and 1 from a local directory.",
 )
 @click.option(
     "--index-jump",
@@ -86,7 +77,7 @@ _OPERATIONS = {PUT: "put", DELETE: "delete"}
 @if_log_end_option
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
-    """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...).
+    """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...), or to a BACKUP.
 
     Stop the server first. The old state of the data directory goes to aside/.
 
@@ -96,8 +87,8 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
     log although the log was archived.
     """
     request = _request(call, dry_run=dry_run, **given)
-    with changing(request.root):
-        facts, report = _run(call, request, dry_run, yes)
+    with changing(request.root), open_archive(call, request.repo) as (env, repository):
+        facts, report = _run(call, env, repository, request, dry_run, yes)
     if report is None:
         text = "\n".join([*plan_lines(facts), "the same command without --dry-run will reach this point"])
         call.show({"dry_run": True, "plan": facts}, lambda: text)
@@ -110,11 +101,10 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
 
 
 def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
-    target, timeline = parse_target(*given["target"][:-1]), given["target"].timeline
+    target, timeline = given["target"].parse(given["backup"]), given["target"].timeline
     needed = not dry_run and not given["to"]
     archive, wal_dir = given["archive"], local(given["archive"].wal_dir)
     repo = configured_repo(call, archive)
-    is_distant = Backends(RealDisk()).parallel_reads(repo, wal_dir) > 1
     place = find_node(call, given["node"], needed=needed)
     return Request(
         target,
@@ -136,20 +126,15 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
         delta=given["delta"],
         again=given["again"],
         if_log_end=given["if_log_end"],
-        jobs=given["jobs"] or (_JOBS if is_distant else 1),
+        jobs=given["jobs"] or 0,
     )
 
 
 def _run(
-    call: Call, request: Request, dry_run: bool, yes: bool
+    call: Call, env: Env, repository: RepositoryFiles | None, request: Request, dry_run: bool, yes: bool
 ) -> tuple[dict[str, Any], RestoreReport | None]:
-    env = file_env()
-    said = ask_archived(call) if dry_run or request.is_proof else None
-    plan = plan_restore(env, replace(request, running=said.timeline if said else ""))
-    if dry_run:
-        check_place(env, plan)
-    if said is not None and request.target.kind is TargetKind.LATEST and not request.timeline:
-        _compare(said, plan)
+    cluster = ask_cluster(call) if dry_run or request.is_proof else NO_CLUSTER
+    plan = prepare(env, request, repository, cluster=cluster, dry_run=dry_run)
     is_asked = bool(plan.set_aside_bytes) and sys.stdin.isatty() and not yes
     if dry_run or is_asked:
         plan.prefetcher.close()
@@ -163,18 +148,6 @@ def _run(
     return facts, _carry_out(env, plan, call)
 
 
-def _compare(said: Archived, plan: Plan) -> None:
-    """A dry run, and a restore beside the running cluster, prove that the archive is good. ArchiveGap if it
-    ends before what that cluster has archived, WrongHistory if it has other rows. A restore along another
-    timeline proves nothing about that."""
-    request, cut = plan.request, plan.path.cut
-    others = {str(timeline) for timeline in plan.catalog.histories} - {str(cut.history.timeline)}
-    if said.cluster_id == cut.history.cluster_id and said.timeline not in others:
-        place = request.repo or request.wal_dir
-        check_end(place, said, str(cut.history.timeline), cut.index)
-        check_rows(place, plan.catalog, said)
-
-
 def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> None:
     """WrongHistory if the running cluster has other rows. Nothing is compared if it has written since."""
     if call.admin is None and call.config is None:
@@ -182,7 +155,8 @@ def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> N
     try:
         stats = call.node.get("/admin/stats").body
         status = call.node.get("/admin/status").body
-    except NeumannError:
+    except NeumannError as error:
+        call.note(f"not compared with the running cluster: {error.message}")
         return
     if "cluster_id" not in status:
         return
@@ -203,68 +177,36 @@ def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> N
 
 
 def _carry_out(env: Env, plan: Plan, call: Call) -> RestoreReport:
-    """Without peers to ask, the restore waits for nothing. Then it needs no event loop, and asyncio, which
-    takes as long to load as a small restore, is left out."""
-    with output.progress("replaying", quiet=call.quiet) as advance:
-        if plan.request.peers and not plan.request.is_proof:
+    """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
+    query."""
+    gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
+    try:
+        with output.progress("replaying", quiet=call.quiet) as progress:
+            if not plan.request.peers or plan.request.is_proof:
+                return carry_out(env, plan, progress)
             import asyncio
 
-            return asyncio.run(_with_network(plan, call, advance))
-        return _without_waiting(restore(env, plan, advance))
-
-
-async def _with_network(plan: Plan, call: Call, advance: Progress | None) -> RestoreReport:
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's waits for the end of a replay
-    env = real_env(call.tls)
-    try:
-        return await restore(env, plan, advance)
+            return carry_out(env, plan, progress, asyncio.run(_ask_peers(plan, call)))
     finally:
-        await env.net.close()
-        await env.jobs.close()
+        gc.enable()
 
 
-def _without_waiting(work: Coroutine[Any, Any, RestoreReport]) -> RestoreReport:
+async def _ask_peers(plan: Plan, call: Call) -> PeerReplies:
+    from neumann.env.net import RealNet
+
+    net = RealNet(call.tls)
     try:
-        work.send(None)
-    except StopIteration as end:
-        report: RestoreReport = end.value
-        return report
-    raise AssertionError("a restore without peers waits for something")
-
-
-def describe_command(command: object) -> str:
-    """`put cities/berlin`, `batch of 3 rows, cities/*`, or `an entry that changes nothing`."""
-    match command:
-        case (op, str() as table, str() as key, _, _, _, _) if op in (PUT, DELETE):
-            return f"{_OPERATIONS[op]} {table}/{key}"
-        case (op, _, _, _, _, _, tuple() as rows) if op == BATCH and rows:
-            tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
-            return f"batch of {len(rows)} rows, {', '.join(f'{table}/*' for table in tables)}"
-        case (op, "", "", None, 0, 0, None) if op == OPEN:
-            return "a client session is opened"
-    return "an entry that changes nothing"
-
-
-def describe_entry(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int) -> str:
-    """What the entry `index` of that frame does. An entry after the cut may be damaged."""
-    if header.kind is not Kind.DATA:
-        return header.kind.name.lower()
-    try:
-        frame = _frame(catalog, segment, header)
-    except FrameDamaged as error:
-        return f"unreadable: {error.message}"
-    commands = decode_body(frame.body)
-    place = index - header.first_index
-    if commands is None or not 0 <= place < len(commands):
-        return "an entry that changes nothing"
-    return describe_command(commands[place])
+        return await ask_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
+    finally:
+        await net.close()
 
 
 def plan_facts(plan: Plan) -> dict[str, Any]:
     """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
     request, catalog, path = plan.request, plan.catalog, plan.path
     manifest, cut = path.snapshot.manifest, path.cut
-    facts: dict[str, object] = {
+    taken, not_taken = entries_around(catalog, cut)
+    return {
         "target": path.target.text,
         "cluster_id": cut.history.cluster_id.hex(),
         "snapshot": {
@@ -289,8 +231,8 @@ def plan_facts(plan: Plan) -> dict[str, Any]:
             "timeline": str(cut.history.timeline),
             "inside_frame": cut.next_frame is not None and cut.next_frame == cut.last_frame,
         },
-        "taken": None,
-        "not_taken": None,
+        "taken": _entry_facts(taken),
+        "not_taken": _entry_facts(not_taken),
         "as_new_cluster": request.as_new_cluster,
         "becomes": path.seen.number + 1,
         "sole_voter": request.node_id,
@@ -299,13 +241,6 @@ def plan_facts(plan: Plan) -> dict[str, Any]:
         "free_bytes": plan.free_bytes,
         "notes": list(plan.notes),
     }
-    if cut.last_frame is not None:
-        segment, header = cut.last_frame
-        facts["taken"] = _entry_facts(catalog, segment, header, min(cut.index, header.last_index))
-    if cut.next_frame is not None:
-        segment, header = cut.next_frame
-        facts["not_taken"] = _entry_facts(catalog, segment, header, max(cut.index + 1, header.first_index))
-    return facts
 
 
 def plan_lines(facts: dict[str, Any]) -> list[str]:
@@ -319,7 +254,7 @@ def plan_lines(facts: dict[str, Any]) -> list[str]:
         count = f"{len(files)} file{'s' if len(files) > 1 else ''}"
         lines.append(
             f"log        {log['first_index']:,}..{log['last_index']:,}  {count}, "
-            f"{_log_size(log['bytes'])}, every byte checked, no gap"
+            f"{output.size(log['bytes'])}, every byte checked, no gap"
         )
     else:
         lines.append("log        none is needed")
@@ -338,36 +273,8 @@ def plan_lines(facts: dict[str, Any]) -> list[str]:
     return lines + [f"note       {note}" for note in facts["notes"]]
 
 
-def _entry_facts(
-    catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int
-) -> dict[str, object]:
-    return {
-        "index": index,
-        "time": time_text(header.time_ns),
-        "time_ns": header.time_ns,
-        "what": describe_entry(catalog, segment, header, index),
-    }
-
-
-def _log_size(count: int) -> str:
-    """Always with one decimal above 1 KB, unlike `output.size`."""
-    size = float(count)
-    for unit in ("B", "KB", "MB"):
-        if size < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} GB"
-
-
-def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
-    data = catalog.read(segment)
-    offset = SEGMENT_HEADER_BYTES
-    while offset < len(data):
-        found = frame_format.decode_header(data, offset)
-        if found.first_index == header.first_index:
-            return frame_format.decode(data, offset)
-        offset += found.frame_bytes
-    raise Corrupt(f"{segment.path}: entry {header.first_index} is gone since the plan was made")
+def _entry_facts(entry: EntrySummary | None) -> dict[str, object] | None:
+    return None if entry is None else {**entry._asdict(), "time": time_text(entry.time_ns)}
 
 
 def _report_facts(report: RestoreReport) -> dict[str, Any]:

@@ -32,3 +32,8 @@ class RealEntropy:
 
     def randrange(self, stop: int) -> int:
         return self._random.randrange(stop)
+
+
+def sleep(seconds: float) -> None:
+    """Block this thread. Never call it on an event loop."""
+    time.sleep(seconds)

@@ -16,7 +16,7 @@ from neumann.config import LimitsConfig
 from neumann.env import Clock, Env, Lane
 from neumann.env.settled import settled
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
-from neumann.format.command import SEPARATOR, prefix_end, row_key, split_row_key, table_end
+from neumann.format.command import SEPARATOR, split_row_key
 from neumann.format.times import time_text
 from neumann.node.forwarding import LEADER_CHECK_S, REQUEST_TIMEOUT_S
 from neumann.node.host import Host
@@ -24,6 +24,7 @@ from neumann.query import statement
 from neumann.query.statement import Params, QueryResult
 from neumann.replica.answers import Version
 from neumann.replica.replica import Replica
+from neumann.store.view import scan_range
 
 _T = TypeVar("_T")
 
@@ -105,8 +106,7 @@ class Scans:
             raise BadInput(f"{table!r} is no table name")
         if not 0 < limit <= _LIMIT_MAX:
             raise BadInput(f"limit {limit}", remedy=f"1 to {_LIMIT_MAX}; use the cursor for more")
-        low = row_key(table, max(start, prefix))
-        high = _upper(table, stop, prefix)
+        low, high = scan_range(table, start, stop, prefix)
         view = await self._view(stale)
         rows = await self._read(self._lane, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES))
         count = min(limit, _fitting(rows))
@@ -175,14 +175,6 @@ def _fitting(rows: list[tuple[str, Version]]) -> int:
     """How many rows fit in one page. The first one always does."""
     ends = accumulate(len(version[0] or b"") for _, version in rows)
     return max(1, sum(end <= _PAGE_BYTES for end in ends))
-
-
-def _upper(table: str, stop: str, prefix: str) -> str:
-    """The exclusive end of the range, as a row key."""
-    ends = [row_key(table, stop)] if stop else []
-    if behind := prefix_end(prefix):
-        ends.append(row_key(table, behind))
-    return min(ends) if ends else table_end(table)
 
 
 class Queries:

@@ -447,7 +447,7 @@ def exit_code_of(wrong: Sequence[NeumannError]) -> int:
     for kind in (Corrupt, FormatTooNew, WrongHistory, ArchiveGap, BeyondArchive, NotFound):
         if any(isinstance(error, kind) for error in wrong):
             return kind.exit_code
-    return NeumannError.exit_code if wrong else 0
+    return wrong[0].exit_code if wrong else 0
 
 
 def _foreign_files(catalog: Catalog) -> list[NeumannError]:

@@ -13,7 +13,7 @@ from itertools import chain, pairwise, starmap
 from typing import NamedTuple
 
 from neumann.archive import sources
-from neumann.backends.prefetch import Prefetcher
+from neumann.backends.prefetch import Prefetcher, parallel_reads
 from neumann.env.doors import Disk, Env, Files
 from neumann.errors import (
     ArchiveGap,
@@ -50,8 +50,8 @@ class Request:
     `without`.
 
     `to` is restored instead of `data_dir`, which then only supplies snapshots. `jobs` log files are fetched
-    at the same time. `running` is the timeline of a cluster that runs, as it says itself. `if_log_end`: see
-    `refuse_changed` in restore.py.
+    at the same time; 0 leaves that to the backend. `running` is the timeline of a cluster that runs, as it
+    says itself. `if_log_end`: see `refuse_changed` in restore.py.
     """
 
     target: Target
@@ -76,7 +76,7 @@ class Request:
     delta: bool = False
     again: bool = False
     if_log_end: int | None = None
-    jobs: int = 1
+    jobs: int = 0
 
     @property
     def root(self) -> str:
@@ -119,7 +119,7 @@ def plan_restore(env: Env, request: Request) -> Plan:
 
     Raises what `find_path` raises, NotFound for a missing place, and DiskFull if there is no room.
     """
-    prefetcher = Prefetcher(env.backends, request.jobs)
+    prefetcher = _prefetcher(env, request)
     try:
         plan = make_plan(env, request, prefetcher)
         _check_room(plan)
@@ -129,13 +129,19 @@ def plan_restore(env: Env, request: Request) -> Plan:
         raise
 
 
+def _prefetcher(env: Env, request: Request) -> Prefetcher:
+    return Prefetcher(
+        env.backends, request.jobs or parallel_reads(env.backends, request.repo or request.wal_dir)
+    )
+
+
 def check_place(env: Env, plan: Plan) -> None:
     """If the plan begins with a snapshot of the data directory, check that another machine can reach the same
     target from the repository alone. The error is that machine's."""
     request, directory = plan.request, plan.path.snapshot.directory
     if not request.repo or not directory.startswith(f"{request.data_dir}/"):
         return
-    prefetcher = Prefetcher(env.backends, request.jobs)
+    prefetcher = _prefetcher(env, request)
     try:
         alone = make_plan(env, replace(request, place_alone=True), prefetcher)
         if alone.path.origin != plan.path.origin:

@@ -11,7 +11,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from neumann.errors import BadInput
-from neumann.format.times import NS_PER_S
+from neumann.format.times import NS_PER_S, time_text
 
 _TIME = re.compile(
     r"(\d{4})-?(\d\d)-?(\d\d)(?:[Tt]| +)(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d{1,9}))?)?"
@@ -20,6 +20,10 @@ _TIME = re.compile(
 _EPOCH = re.compile(r"@?(\d{9,10})(?:[.,](\d{1,9}))?")
 _MAIL = re.compile(r"[A-Z][a-z]{2},? .*(\b(UTC|GMT)\b|[+-]\d{4}\b).*")
 """As `date -u` and `date -R` print it."""
+_AGO = re.compile(
+    r"([0-9]{1,9}) *(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?) +ago", re.IGNORECASE
+)
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
 _LIKE = "write it like 2024-01-15T10:30:00Z"
 
@@ -31,9 +35,8 @@ class TargetKind(Enum):
     INDEX = "index"
     NAME = "name"
     LATEST = "latest"
-
-
-_LIKE = "write it like 2024-01-15T10:30:00Z"
+    BACKUP = "backup"
+    """By name or id. backup/restoring.py turns it into an index before a plan is made."""
 
 
 class Target(NamedTuple):
@@ -60,13 +63,18 @@ def parse_target(
     until_index: int | None = None,
     until_name: str | None = None,
     exclusive: bool = False,
+    *,
+    backup: str | None = None,
+    now_ns: int = 0,
 ) -> Target:
-    """The target from the flags. BadInput unless exactly one of the first three is given."""
-    if [until, until_index, until_name].count(None) != 2:
+    """BadInput unless exactly one target is given. With `now_ns`, `until` may be like "10 minutes ago"."""
+    if [until, until_index, until_name, backup].count(None) != 3:
         raise BadInput(
             "name one recovery target",
             remedy="--until 2024-01-15T10:30:00Z, --until latest, --until-index N or --until-name NAME",
         )
+    if backup is not None:
+        return Target(TargetKind.BACKUP, f"backup {backup!r}", name=backup, exclusive=exclusive)
     if until_index is not None:
         if until_index < 0:
             raise BadInput(f"--until-index {until_index}: an index is 0 or more")
@@ -78,6 +86,10 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that names one moment; latest does not")
         return LATEST
+    if now_ns and (ago := _AGO.fullmatch(until.strip())) is not None:
+        time_ns = max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
+        text = f"{time_text(time_ns)} ({until})"
+        return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive)
     return Target(TargetKind.TIME, until, time_ns=parse_time(until), exclusive=exclusive)
 
 

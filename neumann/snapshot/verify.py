@@ -38,6 +38,11 @@ def verify_tables(disk: Files, directory: str, manifest: Manifest) -> Summary:
         table = Table(disk, table_path(disk, directory, ref.digest), ref)
         table.verify()
         size += table.file_bytes
+    return summarize(manifest, size)
+
+
+def summarize(manifest: Manifest, size: int) -> Summary:
+    """The summary of a snapshot that was verified."""
     return Summary(
         manifest.snapshot_id,
         manifest.point.index,

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from neumann.format.checksum import DIGEST_BYTES
-from neumann.format.command import split_row_key, table_end
+from neumann.format.command import prefix_end, row_key, split_row_key, table_end
 from neumann.format.table import Columns, Version, content_bytes, print_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, sorted_columns
@@ -190,6 +190,12 @@ def _live_runs(
         tombstones = 0
         yield live
     remember(start, stop)
+
+
+def scan_range(table: str, start: str, stop: str, prefix: str) -> tuple[str, str]:
+    """The first row address of a scan, and its exclusive end. An empty `stop` or `prefix` sets no bound."""
+    ends = [row_key(table, key) for key in (stop, prefix_end(prefix)) if key]
+    return row_key(table, max(start, prefix)), min(ends, default=table_end(table))
 
 
 def _memtable_runs(rows: Columns, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:

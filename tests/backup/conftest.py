@@ -11,6 +11,7 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
+from neumann.backup.verify import CHECKSUMS, verify
 from neumann.env.disk import RealDisk
 from tests import distant
 
@@ -36,3 +37,8 @@ def repository(place: str) -> Iterator[RepositoryFiles]:
     places = Backends(RealDisk())
     yield RepositoryFiles(places, place, random.randbytes(8))
     places.close()
+
+
+def problems_in(repository: RepositoryFiles) -> list:
+    """What a check of every file finds."""
+    return verify(repository, CHECKSUMS).problems

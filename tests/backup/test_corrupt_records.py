@@ -86,7 +86,7 @@ def test_caches_are_rebuilt(months):
         corrupt(months, LOG, name)
     assert expire_twice(months).deleted
     note_log(months.repository())
-    assert not months.repository().corrupt_records()
+    assert not any(months.repository().records(kind).corrupt for kind in KINDS)
 
 
 def test_a_corrupt_table_file_stays_marked_while_it_exists(months):

@@ -46,7 +46,7 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def typed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Admin:
     """`neumann-admin` in this process, with a scratch directory of its own."""
-    monkeypatch.setattr("neumann.cli.backups.proof._AGAIN_S", 0.0)
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)
     return lambda *words: run_admin(words, {"TMPDIR": str(tmp_path)}, monkeypatch)
 
 

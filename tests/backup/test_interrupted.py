@@ -13,8 +13,8 @@ from neumann.backup import create, expire
 from neumann.backup.copy import copy
 from neumann.backup.policy import Keep
 from neumann.backup.repository import RepositoryFiles
-from neumann.backup.verify import check_repository
 from neumann.snapshot.verify import verify_snapshot
+from tests.backup.conftest import problems_in
 from tests.backup.months import Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.distant import BUCKET, Store
@@ -55,7 +55,7 @@ def test_expire_killed_before_any_step(tmp_path: Path) -> None:
             except Killed:
                 assert len(begun) > number
         assert wanted <= files_in(place)
-        assert check_repository(months.repository(place)).wrong == []
+        assert problems_in(months.repository(place)) == []
         run_expire(months.repository(place), T0 + HOUR)
         assert files_in(place) == wanted
         return len(begun)
@@ -78,7 +78,7 @@ def test_copy_killed_before_any_step(tmp_path: Path) -> None:
                 assert len(begun) > number
         assert all(backup.is_complete for backup in months.repository(place).backups() if backup.manifest)
         copy(months.repository(), months.repository(place), lambda: T0)
-        assert check_repository(months.repository(place)).wrong == []
+        assert problems_in(months.repository(place)) == []
         assert files_in(place) == files_in(months.path)
         return len(begun)
 

@@ -16,7 +16,6 @@ from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import CONDEMNED, PIN, RepositoryFiles
-from neumann.backup.verify import check_repository
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -24,6 +23,7 @@ from neumann.recovery.catalog import Catalog, check_log
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.restore import restore
 from neumann.recovery.targets import parse_target
+from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months, files_in
 from tests.procedures.cluster import BIN, must
 from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
@@ -91,7 +91,7 @@ def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_
     for at_ns in (T0, T0 + HOUR):
         expire.expire(repository, keep, lambda at_ns=at_ns: at_ns, confirm=True)
     left = repository.backups()
-    assert len(left) == 2 and check_repository(repository).wrong == []
+    assert len(left) == 2 and problems_in(repository) == []
     if not repository.backend.capabilities.hard_links:
         assert set(files.list(f"{repository.location}/tables")) == left[0].tables | left[1].tables
     assert len(files.list(f"{repository.location}/wal")) < len(files.list(f"{months.path}/wal"))
@@ -123,11 +123,11 @@ def test_what_a_restore_has_left_stays_as_long_as_its_age_promises(tmp_path: Pat
     for frame in (months.cluster.frames[-1], months.cluster.frames[-3]):
         check_restores(months, frame.last)
     check_restores(months, fork)
-    assert check_repository(months.repository()).wrong == []
+    assert problems_in(months.repository()) == []
     months.pass_days(12)
     for hours in (0, 1):
         run_expire(months, T0 + 26 * DAY + hours * HOUR)
-    assert check_repository(months.repository()).wrong == []
+    assert problems_in(months.repository()) == []
     timeline = str(old.manifest.history.timeline)
     left = [one for one in inventory.take(months.repository()).facts.backups if str(one.timeline) == timeline]
     assert len(left) == 2

@@ -50,6 +50,7 @@ class Server:
         self.archive.mkdir()
         self.config = root / "config.toml"
         self.url = f"http://127.0.0.1:{http}"
+        self.address = f"127.0.0.1:{rpc}"
         self.log = root / "log"
         self.config.write_text(
             f"""

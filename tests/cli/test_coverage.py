@@ -204,6 +204,6 @@ def test_a_copy_of_the_cluster_has_archived_other_rows(
     proof = ("wal-replay", "--until", "latest", "--node-id", "drill", "--to")
     good = typed(*proof, tmp_path / "good", "--repo", repo)
     assert good.code == 0 and "the running cluster has the same 3 rows" in good.err
-    monkeypatch.setattr("neumann.cli.replay.check_rows", lambda place, catalog, said: None)
+    monkeypatch.setattr("neumann.backup.restoring.check_rows", lambda place, catalog, said: None)
     bad = typed(*proof, tmp_path / "bad", "--repo", other)
     assert bad.code == 6 and "3 rows were restored, and they are not the 3 of the cluster" in bad.err, bad

@@ -82,7 +82,7 @@ def test_wal_list_names_a_gap(admin: Admin, archive: Path) -> None:
     holed = admin("wal-list", "--wal-dir", archive, "--format", "json").json
     assert len(holed["log"]) == 2 and len(holed["windows"]) == 1
     assert "missing from the archive" in holed["wrong"][0]
-    assert "WRONG" in admin("wal-list", "--wal-dir", archive).out
+    assert "PROBLEM" in admin("wal-list", "--wal-dir", archive).out
 
 
 def test_wal_list_of_a_repository(admin: Admin, archive: Path, tmp_path: Path) -> None:

@@ -270,7 +270,7 @@ def test_a_whole_repository(admin: Admin, repo: Path) -> None:
     assert ended.code == 0, ended.out
     assert ended.json["scope"]["log"]["files"] == len(list((repo / "wal").glob("*.wal")))
     assert [one["content"]["rows"] for one in ended.json["snapshots"]] == [7, 3, 0]
-    assert admin("verify-checksums", "--repo", repo).out.splitlines()[-1] == "no damage"
+    assert ended.json["damage"] == ended.json["problems"] == []
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.wal", "snapshots/*-*/*.table", "snapshots/*-*/manifest"])
@@ -279,7 +279,7 @@ def test_damage_in_a_repository(admin: Admin, repo: Path, pattern: str) -> None:
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
     assert ended.code == 5
     assert all(one["remedy"] for one in ended.json["damage"])
-    assert "DAMAGE" in admin("verify-checksums", "--repo", repo).out
+    assert "PROBLEM" in admin("verify-checksums", "--repo", repo).out
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,11 @@ from neumann.backup import listing, manage
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.policy import Keep
+from neumann.backup.verify import QUICK
 from neumann.cli import output
+from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, verb
-from neumann.cli.directories import ask_archived, local, open_repository, repo_option
+from neumann.cli.directories import local, open_repository, repo_option, running_timeline
 from neumann.config.keys import BackupConfig
 from neumann.errors import BadInput
 from neumann.format import names
@@ -30,20 +32,18 @@ def _keep(call: Call, days: int | None = None, least: int | None = None) -> Keep
     return Keep.of(call.config.backup if call.config is not None else BackupConfig(), days, least)
 
 
-def _running(call: Call) -> str:
-    return archived.timeline if (archived := ask_archived(call)) else ""
-
-
 @verb("backup-list")
 @repo_option
 def backup_list(call: Call, repo: str | None) -> None:
     """List the backups, the restorable windows, and what the next `expire` will do.
 
-    Also shows the last verification, drill and copies. Reads the headers of the log, but no data.
+    Also shows the last verification, drill and copies. Reads the headers of the log, but no data. Exits as
+    backup-verify does if those show a problem.
     """
     with open_repository(call, repo) as repository:
-        body = listing.listing_json(repository, _keep(call), time.time_ns(), _running(call))
-    call.show(body, lambda: "\n".join(_list_lines(body)))
+        report = check(call, repository, QUICK)
+        body = listing.listing_json(repository, _keep(call), time.time_ns(), report)
+    finish(call, report, body, list(_list_lines(body)))
 
 
 def _list_lines(body: dict[str, Any]) -> Iterator[str]:
@@ -71,7 +71,6 @@ def _list_lines(body: dict[str, Any]) -> Iterator[str]:
     for one in body["copies"]:
         yield f"copied       {one['time'][:19]}Z to {one['place']}: {one['backup'] or 'no backup'}"
     yield from _expiry_lines(body["expire"])
-    yield from (f"WRONG {output.one_line(problem)}" for problem in body["wrong"])
 
 
 def _window_text(window: dict[str, Any]) -> str:
@@ -98,7 +97,7 @@ def expire(call: Call, confirm: bool, keep_days: int | None, keep_min: int | Non
     One run marks files for deletion, and a run at least an hour later deletes them. Until then, backup-pin
     can still keep a backup.
     """
-    keep, running = _keep(call, keep_days, keep_min), _running(call)
+    keep, running = _keep(call, keep_days, keep_min), running_timeline(call)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
         expiry = run_expire(
             repository, keep, time.time_ns, confirm=confirm, running=running, progress=advance
@@ -160,7 +159,9 @@ def backup_delete(call: Call, wanted: str, force: bool, repo: str | None) -> Non
     there is no such backup.
     """
     with open_repository(call, repo) as repository:
-        deleted = manage.delete(repository, wanted, time.time_ns(), force=force, running=_running(call))
+        deleted = manage.delete(
+            repository, wanted, time.time_ns(), force=force, running=running_timeline(call)
+        )
     call.show(deleted._asdict(), lambda: ", although ".join([f"deleted {deleted.id}", *deleted.overridden]))
 
 

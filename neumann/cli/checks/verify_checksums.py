@@ -10,6 +10,7 @@ import click
 from click.core import ParameterSource
 
 from neumann.archive.sources import directory
+from neumann.backup.verify import CHECKSUMS
 from neumann.checks.directory import Damage, Report, verify_directory
 from neumann.checks.state import (
     Reference,
@@ -21,37 +22,26 @@ from neumann.checks.state import (
     read_reference,
 )
 from neumann.cli import output, settings
-from neumann.cli.archive import compare
+from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
-    ArchiveOptions,
-    ask_archived,
-    check_is_archive,
-    find_source,
     local,
+    open_repository,
     places,
-    read_archived,
 )
 from neumann.env.disk import RealDisk, lock_holder
 from neumann.errors import (
     BadInput,
     Corrupt,
-    FormatTooNew,
-    NeumannError,
-    NotFound,
     Unavailable,
 )
 from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.recovery.catalog import exit_code_of
-from neumann.recovery.path import survey
 from neumann.recovery.replay import ContentSummary
-from neumann.snapshot.publish import list_published
-from neumann.snapshot.verify import Summary
+from neumann.snapshot.verify import Summary, summarize
 
 _POLL_S = 0.2
 _INTACT = "no corruption found"
-_SNAPSHOT_REMEDY = "copy that snapshot again, or restore from another one"
 
 
 @verb("verify-checksums")
@@ -158,62 +148,31 @@ def _verify_snapshot(call: Call, path: str, content: bool, reference: Reference 
 
 
 def _verify_repository(call: Call, repo: str, content: bool) -> None:
-    wrong: list[NeumannError] = []
-    damage: list[Damage] = []
-    snapshots: list[dict[str, Any]] = []
-    lines: list[str] = []
-    said = ask_archived(call)
-    with places() as files:
-        source = find_source(call, files, ArchiveOptions(repo))
-        log = survey(files, source, bodies=True, running=said.timeline if said else "")
-        wrong += log.check.wrong + log.unreachable
-        wrong += compare(files, source, said or read_archived(call), log, wrong)
-        where = source.wal_directory or source.snapshot_directory
-        damage += [Damage(where, e.message, e.remedy or _log_remedy(e)) for e in wrong]
-        listed = list_published(files, source.snapshot_directory) if source.snapshot_directory else []
-        if source.wal_directory and not listed:
-            check_is_archive(log.catalog)
-        elif not listed:
-            raise NotFound(f"{source.snapshot_directory} holds no snapshot", remedy="is it mounted?")
-        for published in listed:
-            try:
-                found, state = check_snapshot(files, published.path, content)
-            except (Corrupt, FormatTooNew) as error:
-                lasting: NeumannError = error
-            except (NotFound, FileNotFoundError) as error:
-                lasting = Corrupt(f"{published.path}: {published.damage or error}")
-            else:
-                snapshots.append({**_snapshot_facts(found), "content": _state_facts(state)})
-                lines += [_snapshot_line(found), *_state_lines(state)]
-                continue
-            wrong.append(lasting)
-            damage.append(Damage(published.path, lasting.message, lasting.remedy or _SNAPSHOT_REMEDY))
-    scope = {
-        "files": log.check.files_read,
-        "entries": sum(run.entries for run in log.check.ranges),
-        "bytes": sum(run.bytes for run in log.check.ranges),
+    with open_repository(call, local(repo)) as repository:
+        report = check(call, repository, CHECKSUMS._replace(every_backup=content))
+    assert report.log is not None
+    ranges, snapshots = report.log.check.ranges, []
+    log = {
+        "files": report.log.check.files_read,
+        "entries": sum(run.entries for run in ranges),
+        "bytes": sum(run.bytes for run in ranges),
     }
+    lines = [f"log       {log['files']} files, {output.size(log['bytes'])}, every byte"]
+    for backup in report.intact_backups():
+        assert backup.manifest is not None
+        found, rows = summarize(backup.manifest, backup.published.bytes), report.contents.get(backup.id)
+        state = State(found.id, found.index, rows, frozenset()) if rows is not None else None
+        snapshots.append({**_snapshot_facts(found), "content": _state_facts(state)})
+        lines += [_snapshot_line(found), *_state_lines(state)]
+    damage = [Damage(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems]
     body = {
         "repo": repo,
-        "scope": {"log": scope},
+        "scope": {"log": log},
         "snapshots": snapshots,
-        "not_read": log.catalog.unknown,
+        "not_read": report.log.catalog.unknown,
         "damage": [one._asdict() for one in damage],
     }
-    text = [f"log       {scope['files']} files, {output.size(scope['bytes'])}, every byte", *lines]
-    text += [f"not read  {source.wal_directory}/{name}: no file of an archive" for name in body["not_read"]]
-    for one in damage:
-        text += [f"DAMAGE {one.message}", f"       remedy: {one.remedy}"]
-    text.append(f"{len(damage)} wrong" if damage else "no damage")
-    call.show(body, lambda: "\n".join(text))
-    if wrong:
-        click.get_current_context().exit(exit_code_of(wrong))
-
-
-def _log_remedy(error: NeumannError) -> str:
-    if isinstance(error, Corrupt):
-        return "copy that file again from a node that still has it; a snapshot after it does not need it"
-    return "copy what is missing again; neumann-admin wal-list says what can be restored all the same"
+    finish(call, report, body, lines)
 
 
 def _snapshot_facts(found: Summary) -> dict[str, Any]:

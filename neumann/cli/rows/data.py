@@ -6,17 +6,24 @@ import json
 import os
 import sys
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, verb
+from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
-from neumann.errors import BadInput, TooLarge
+from neumann.errors import BadInput, NotFound, TooLarge
 from neumann.format import values
+from neumann.format.command import pack_value
 from neumann.format.limits import HTTP_BODY_BYTES_MAX
+from neumann.format.times import time_text
+
+if TYPE_CHECKING:
+    from neumann.client import Row
+    from neumann.past import PastState
 
 _PAGE = 1000
 
@@ -33,17 +40,35 @@ def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
 @click.argument("table")
 @click.argument("key")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
-def get(call: Call, table: str, key: str, stale: bool) -> None:
-    """Print a row's value as JSON, with --format json also revision and time. Exits 10 if it is absent."""
-    reply = call.node.get(path_of(table, key), {"stale": stale})
-    row = {
-        "table": table,
-        "key": key,
-        "value": reply.body,
-        "revision": int(reply.headers["etag"].strip('"')),
-        "time": reply.headers["x-neumann-time"],
-    }
-    call.show(row, lambda: json.dumps(reply.body, ensure_ascii=False))
+@archive_options
+@target_options
+def get(
+    call: Call, table: str, key: str, stale: bool, archive: ArchiveOptions, target: TargetOptions
+) -> None:
+    """Print a row's value as JSON, or with --until... its earlier value. Exits 10 if it is absent.
+
+    --format json adds its revision and time.
+    """
+    if archive.is_given or target.is_given:
+        if (found := _past(call, archive, target, stale).get(table, key)) is None:
+            raise NotFound(f"{table}/{key} did not exist at that point")
+        row = _row_json(found)
+    else:
+        reply = call.node.get(path_of(table, key), {"stale": stale})
+        revision, time = int(reply.headers["etag"].strip('"')), reply.headers["x-neumann-time"]
+        row = {"key": key, "value": reply.body, "revision": revision, "time": time}
+    call.show({"table": table, **row}, lambda: json.dumps(row["value"], ensure_ascii=False))
+
+
+def _past(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: bool) -> PastState:
+    from neumann.cli.offline import open_state  # takes longer to import than a request to a node
+
+    return open_state(call, archive, target, stale=stale)
+
+
+def _row_json(row: Row) -> dict[str, Any]:
+    value = values.to_json(pack_value(row.value))
+    return {"key": row.key, "value": value, "revision": row.revision, "time": time_text(row.time_ns)}
 
 
 @verb("put")
@@ -151,6 +176,8 @@ def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | N
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="At most N rows. Default: all.")
 @click.option("--reverse", is_flag=True, help="In reverse order.")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
+@archive_options
+@target_options
 def scan(
     call: Call,
     table: str,
@@ -160,8 +187,18 @@ def scan(
     limit: int | None,
     reverse: bool,
     stale: bool,
+    archive: ArchiveOptions,
+    target: TargetOptions,
 ) -> None:
-    """Print rows, one a line: key, revision, value. With --format json one JSON object a line."""
+    """Print rows, or with --until... earlier rows, one a line: key, revision, value.
+
+    With --format json each line is a JSON object.
+    """
+    if archive.is_given or target.is_given:
+        past = _past(call, archive, target, stale)
+        for found in past.scan(table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse):
+            output.write(_row_text(call, _row_json(found)))
+        return
     params = {"prefix": prefix, "start": start, "stop": stop, "reverse": reverse, "stale": stale}
     remaining = limit
     while remaining is None or remaining > 0:

@@ -8,14 +8,12 @@ from typing import Any
 
 import click
 
-from neumann.cli import output, settings
+from neumann.cli import output
 from neumann.cli.call import Call, verb
-from neumann.cli.offline import open_newest, open_snapshot
-from neumann.config import LimitsConfig
-from neumann.errors import BadInput, TooLarge
+from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.offline import open_state
+from neumann.errors import TooLarge
 from neumann.format import values
-from neumann.format.times import time_text
-from neumann.query import statement
 
 _Body = dict[str, Any]
 
@@ -28,45 +26,33 @@ _Body = dict[str, Any]
     "--data-dir", metavar="DIR", help="Read the newest snapshot in this directory, without a server."
 )
 @click.option("--snapshot", "snapshot_dir", metavar="DIR", help="Read this snapshot, without a server.")
+@archive_options
+@target_options
 def query(
-    call: Call, sql: str, stale: bool, rows_max: int | None, data_dir: str | None, snapshot_dir: str | None
+    call: Call,
+    sql: str,
+    stale: bool,
+    rows_max: int | None,
+    data_dir: str | None,
+    snapshot_dir: str | None,
+    archive: ArchiveOptions,
+    target: TargetOptions,
 ) -> None:
-    """Run a SELECT over a consistent view of all tables.
+    """Run a SELECT over a consistent view of all tables, or with --until... over an earlier state.
 
     Each row has the columns key, revision and time, and one for each field of its value. A value that is not
     a map is in the column value. For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
-    if data_dir is None and snapshot_dir is None:
+    if data_dir is None and snapshot_dir is None and not archive.is_given and not target.is_given:
         asked = {"sql": sql, "stale": stale, "rows_max": rows_max}
         body = call.node.post("/query", asked).body
-    elif stale or (data_dir is not None and snapshot_dir is not None):
-        raise BadInput("--stale, --data-dir and --snapshot exclude each other", remedy="give one")
     else:
-        body = _offline(call, sql, rows_max, data_dir, snapshot_dir)
+        state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot_dir, stale=stale)
+        result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
+        rows = [values.plain(list(row)) for row in result.rows]
+        body = {"columns": result.columns, "rows": rows, "index": result.index}
     call.show(body, lambda: _table(body))
     call.note(f"{len(body['rows'])} rows at index {body['index']}")
-
-
-def _offline(
-    call: Call, sql: str, rows_max: int | None, data_dir: str | None, snapshot_dir: str | None
-) -> _Body:
-    if snapshot_dir is not None:
-        manifest, view = open_snapshot(settings.absolute(snapshot_dir))
-    else:
-        assert data_dir is not None
-        manifest, view = open_newest(settings.absolute(data_dir))
-        made = time_text(manifest.time_ns) if manifest.time_ns else "the beginning"
-        call.note(f"snapshot {manifest.snapshot_id} of {made}; later writes are not included")
-    result = statement.run(
-        view,
-        manifest.point.index,
-        sql,
-        (),
-        rows_max=rows_max or LimitsConfig().query_rows_max,
-        check=_deadline(call.timeout_s),
-    )
-    rows = [values.plain(list(row)) for row in result.rows]
-    return {"columns": result.columns, "rows": rows, "index": result.index}
 
 
 def _deadline(timeout_s: float) -> Callable[[], None]:

@@ -1,0 +1,99 @@
+"""Restore tests: real restores into a scratch directory, with the code of `wal-replay`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from neumann.backup.integrity import compare_rows
+from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.backup.restoring import backup_target, prepare
+from neumann.env.doors import Env
+from neumann.env.scratch import scratch_directory
+from neumann.errors import ArchiveGap, BeyondArchive, NotFound
+from neumann.format.restored import Restored
+from neumann.format.times import NS_PER_S
+from neumann.recovery.path import Survey
+from neumann.recovery.plan import Request
+from neumann.recovery.replay import ContentSummary
+from neumann.recovery.restore import carry_out
+from neumann.recovery.targets import LATEST, Target, TargetKind
+
+
+@dataclass(frozen=True, slots=True)
+class DrillResult:
+    """A restore of the latest state, and one of a random log entry if there is a log."""
+
+    index: int
+    time_ns: int
+    rows: int
+    content_digest: str
+    rto_s: float
+    """How long the restore took."""
+    rpo_s: float
+    """How much older than the start of the drill the restored state was."""
+    random_index: int | None = None
+    random_time_ns: int | None = None
+
+
+def restore_backup(env: Env, repository: RepositoryFiles, backup: Backup, content: ContentSummary) -> None:
+    """Rebuild the state of a backup from the previous one and the log, or else restore the backup itself.
+    Corrupt if the rows differ from `content`."""
+    target, timeline = backup_target(backup)
+    try:
+        restored = _restore(env, repository, target, timeline, without=backup.id)
+    except (ArchiveGap, BeyondArchive, NotFound):
+        # The files were checked before. So the log never reached back to an earlier backup, or has expired.
+        restored = _restore(env, repository, target, timeline)
+    compare_rows(backup, content, "the log leads to", ContentSummary(restored.rows, restored.digest))
+
+
+def run_drill(env: Env, repository: RepositoryFiles, log: Survey, started_ns: int) -> DrillResult:
+    """Restore the latest state, and time it. Then restore a random one."""
+    timeline = str(log.latest.timeline) if log.latest is not None else ""
+    begun_ns = env.clock.monotonic_ns()
+    latest = _restore(env, repository, LATEST, timeline)
+    rto_s = round((env.clock.monotonic_ns() - begun_ns) / NS_PER_S, 3)
+    rpo_s = round(max(0, started_ns - latest.reached_time_ns) / NS_PER_S, 3)
+    state = latest.reached_index, latest.reached_time_ns, latest.rows, latest.digest.hex()
+    if (target := _random_target(env, log)) is None:
+        return DrillResult(*state, rto_s, rpo_s)
+    random = _restore(env, repository, target, timeline)
+    return DrillResult(*state, rto_s, rpo_s, random.reached_index, random.reached_time_ns)
+
+
+def _restore(
+    env: Env, repository: RepositoryFiles, target: Target, timeline: str, *, without: str = ""
+) -> Restored:
+    with scratch_directory() as scratch:
+        root = f"{scratch}/restored"
+        request = Request(
+            target,
+            root,
+            "drill",
+            "127.0.0.1:1",
+            repo=repository.location,
+            timeline=timeline,
+            to=root,
+            as_new_cluster=True,
+            place_alone=True,
+            without=without,
+        )
+        return carry_out(env, prepare(env, request, repository)).restored
+
+
+def _random_target(env: Env, log: Survey) -> Target | None:
+    """A restorable entry of the latest timeline. None if that has no log."""
+    if log.latest is None:
+        return None
+    timeline = log.latest.timeline
+    ranges = [
+        range(max(window.first_index, run.first_index), min(window.last_index, run.last_index) + 1)
+        for window in log.recoverable.get(str(timeline), ())
+        for run in log.check.ranges
+        if run.timeline == timeline
+    ]
+    if not (indexes := list(filter(None, ranges))):
+        return None
+    some = indexes[env.entropy.randrange(len(indexes))]
+    index = some[env.entropy.randrange(len(some))]
+    return Target(TargetKind.INDEX, f"index {index}", index=index)

@@ -1,0 +1,177 @@
+"""What counts as a problem in each part of a repository. `verify.py` chooses which parts to check.
+
+Each function returns the problems that it finds as errors. A transient error is raised instead: it says
+nothing about the repository.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from neumann.backup.extent import EXTENT, missing_log
+from neumann.backup.inventory import unfinished
+from neumann.backup.repository import (
+    BACKUP,
+    CHECK,
+    CLUSTER,
+    KINDS,
+    LOG,
+    Backup,
+    RepositoryFiles,
+)
+from neumann.env.files import naming
+from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, WrongHistory
+from neumann.format import names
+from neumann.format.manifest import TableRef
+from neumann.progress import Progress
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.replay import ContentSummary, read_content
+from neumann.snapshot.publish import table_path
+from neumann.store.table_reader import Table
+
+_TABLE_REMEDY = "copy the file again, or take a new backup: neumann-admin backup-create"
+
+
+class Backups(NamedTuple):
+    """The backups of a repository, newest first, and what is wrong with them or could not be checked."""
+
+    found: list[Backup]
+    problems: list[NeumannError]
+    skipped: list[str]
+
+
+def check_backups(repository: RepositoryFiles) -> Backups:
+    """Read all records and manifests, and check that every file that they name exists."""
+    result = Backups(repository.backups(), [], [])
+    for kind in KINDS:
+        for name, error in repository.records(kind).corrupt.items():
+            if kind == LOG and name != EXTENT:
+                result.skipped.append(f"the cache {kind}/{name}, which is corrupt and will be rebuilt")
+            else:
+                result.problems.append(error)
+    present = {backup.id for backup in result.found}
+    for name in sorted(set(repository.record_names(BACKUP)) - present):  # deletion removes the record first
+        path = f"{repository.snapshots}/{name}"
+        remedy = f"copy it back, or accept the loss: delete {repository.location}/records/backup/{name}.json"
+        what = f"{path} is missing, and `expire` did not delete it"
+        result.problems.append(Corrupt(what, remedy=remedy, detail={"path": path}))
+    harmless = unfinished(repository, result.found)
+    for backup in (one.published for one in result.found if not one.is_complete):
+        if backup.id in harmless:
+            result.skipped.append(
+                f"backup {backup.id}, which is being written or deleted, or was interrupted"
+            )
+        else:
+            remedy = "copy it again, or delete its directory if it is not a backup"
+            what = f"{backup.path}: {backup.damage}"
+            result.problems.append(Corrupt(what, remedy=remedy, detail={"path": backup.path}))
+    return result
+
+
+def check_owner_of_records(
+    repository: RepositoryFiles, backups: Sequence[Backup], catalog: Catalog | None
+) -> Iterator[NeumannError]:
+    """Records of a cluster that has neither a backup nor log here."""
+    histories = [backup.manifest.history for backup in backups if backup.manifest is not None]
+    histories += catalog.histories.values() if catalog is not None else ()
+    clusters = {history.cluster_id.hex() for history in histories}
+    timelines = {str(record.timeline) for history in histories for record in history.records}
+    for kind in (BACKUP, CHECK, CLUSTER) if histories else ():
+        for name, record in repository.records(kind).good.items():
+            # Without the log, the timeline of an expired backup's check may be unknown.
+            is_foreign = kind == CHECK and catalog is not None and record["timeline"] not in timelines
+            if is_foreign or record.get("cluster_id") not in {*clusters, None}:
+                yield WrongHistory(f"record {kind}/{name} in {repository.location} is of another cluster")
+
+
+def check_log_files(repository: RepositoryFiles, catalog: Catalog) -> Iterator[NeumannError]:
+    """Files that leave no gap when they are lost: the first and last segments, and the history files."""
+    yield from missing_log(repository)
+    directory = f"{repository.location}/{names.WAL}"
+    listed = set(repository.files.list(directory))
+    for timeline in sorted({segment.timeline for segment in catalog.files} & catalog.histories.keys()):
+        if (name := names.history_name(timeline)) not in listed:
+            yield ArchiveGap(
+                f"{directory}/{name} is missing", remedy=f"copy raft/{name} there from the leader"
+            )
+
+
+def check_tables(
+    repository: RepositoryFiles, backups: Sequence[Backup], *, decode: bool, progress: Progress | None
+) -> list[NeumannError]:
+    """Read every table file once. With `decode`, also check the rows in it. `progress` counts bytes."""
+    problems: list[NeumannError] = []
+    tables = _distinct_tables(repository, backups)
+    done, total = 0, sum(size for _, size in tables.values())
+    for path, (ref, size) in tables.items():
+        with _collecting(problems), naming(path):
+            table = Table(repository.files, path, ref)
+            table.verify() if decode else table.check()
+        done += size
+        if progress is not None:
+            progress(done, total)
+    pool = f"{repository.location}/{names.TABLES}"
+    for name in repository.files.list(pool):  # no backup needs the rest now, but the next one might
+        path, digest = f"{pool}/{name}", names.parse_table(name)
+        if path not in tables and digest is not None:
+            with _collecting(problems), naming(path), contextlib.suppress(FileNotFoundError):  # it expired
+                table = Table(repository.files, path, None)
+                table.check()
+                if table.ref.digest != digest:
+                    raise Corrupt(f"{path}: is the table file {table.ref.name} under another name")
+    return problems
+
+
+def _distinct_tables(
+    repository: RepositoryFiles, backups: Sequence[Backup]
+) -> dict[str, tuple[TableRef, int]]:
+    """Path -> (table file, size), each once: backups share them, by hard links or in `tables/`."""
+    files = repository.files
+    found: dict[str, tuple[TableRef, int]] = {}
+    known: set[tuple[str, int, int]] = set()
+    for backup in backups:
+        for ref in backup.manifest.tables if backup.manifest is not None else ():
+            path = table_path(files, backup.published.path, ref.digest)
+            with contextlib.suppress(FileNotFoundError):  # `check_backups` reports it
+                stat = files.stat(path)
+                # A remote host reports no inode. There, equal link counts stand for one file.
+                shared = stat.inode or (stat.links if stat.links > 1 else 0)
+                key = (ref.name, stat.size_bytes, shared)
+                if not shared or key not in known:
+                    known.add(key)
+                    found[path] = ref, stat.size_bytes
+    return found
+
+
+def read_backup(repository: RepositoryFiles, backup: Backup) -> ContentSummary:
+    """Read every row of a backup. Corrupt if a byte has changed, or if the cluster counted other rows."""
+    if backup.manifest is None or not backup.is_complete:
+        raise Corrupt(f"{backup.published.path}: {backup.published.damage}")
+    found = read_content(repository.files, backup.published.path, backup.manifest)
+    if backup.rows is not None:
+        counted = ContentSummary(backup.rows, backup.content_digest)
+        compare_rows(backup, found, f"{backup.counted_by} counted", counted)
+    return found
+
+
+def compare_rows(backup: Backup, found: ContentSummary, witness: str, expected: ContentSummary) -> None:
+    """Corrupt if the backup has other rows than an independent `witness`."""
+    if found != expected:
+        raise Corrupt(
+            f"backup {backup.id} has {found.rows} rows with the digest {found.digest.hex()[:16]}, and "
+            f"{witness} {expected.rows} with {expected.digest.hex()[:16]}",
+            remedy="restore from another backup; verify-checksums on each node tells which one is right",
+        )
+
+
+@contextlib.contextmanager
+def _collecting(problems: list[NeumannError]) -> Iterator[None]:
+    try:
+        yield
+    except (Corrupt, FormatTooNew) as error:
+        error.remedy = error.remedy or _TABLE_REMEDY
+        problems.append(error)
+    except FileNotFoundError as error:
+        problems.append(Corrupt(f"{error.filename} is missing", remedy=_TABLE_REMEDY))

@@ -1,0 +1,91 @@
+"""Plans a restore from a repository: backups as recovery targets, and the comparison with the cluster.
+
+`recovery/` does the restore. It reads only the log and the snapshots, and knows nothing of a repository's
+records, where the names of backups are.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from neumann.backup.known_log import open_log
+from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.env.doors import Env
+from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.format import names
+from neumann.recovery.catalog import restore_points
+from neumann.recovery.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
+from neumann.recovery.plan import Plan, Request, check_place, plan_restore
+from neumann.recovery.targets import Target, TargetKind
+
+
+def prepare(
+    env: Env,
+    request: Request,
+    repository: RepositoryFiles | None,
+    *,
+    cluster: ClusterView = NO_CLUSTER,
+    dry_run: bool = False,
+) -> Plan:
+    """Plan a restore. Changes nothing. `repository` is `request.repo`, if that is set. The caller carries the
+    plan out, or closes its prefetcher.
+
+    A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
+    running `cluster` must reach all that the cluster has archived.
+    """
+    request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
+    plan = plan_restore(env, request)
+    try:
+        if dry_run:
+            check_place(env, plan)
+        if request.target.kind is TargetKind.LATEST and not request.timeline:
+            if cluster.refusal is not None:
+                raise cluster.refusal
+            if cluster.archived is not None and cluster.is_running:
+                _compare(plan, cluster.archived)
+    except NeumannError:
+        plan.prefetcher.close()
+        raise
+    return plan
+
+
+def backup_target(backup: Backup) -> tuple[Target, str]:
+    """The recovery target and the timeline of the state that a backup holds."""
+    if backup.manifest is None:
+        raise Corrupt(f"{backup.published.path}: {backup.published.damage}", remedy="restore another backup")
+    target = Target(TargetKind.INDEX, f"backup {backup.id}", index=backup.manifest.point.index)
+    return target, str(backup.manifest.history.timeline)
+
+
+def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Request:
+    """Replace the name or id of a backup by its index and timeline."""
+    target = request.target
+    if target.kind is TargetKind.BACKUP and repository is None:
+        raise BadInput(f"{target.text} needs a repository", remedy="give --repo R")
+    if target.kind not in (TargetKind.BACKUP, TargetKind.NAME) or repository is None:
+        return request
+    if target.kind is TargetKind.NAME and not _means_backup(repository, target.name):
+        return request
+    if target.exclusive:
+        raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")
+    found, timeline = backup_target(repository.find(target.name))
+    return replace(request, target=found, timeline=request.timeline or timeline)
+
+
+def _means_backup(repository: RepositoryFiles, name: str) -> bool:
+    """A restore point of the same name has precedence, as it had before backups were targets."""
+    backups = repository.backups(with_records=names.parse_snapshot(name) is None)
+    if not name or all(name not in (backup.id, backup.name) for backup in backups):
+        return False
+    catalog = open_log(repository)
+    return all(point != name for _, point, _, _ in restore_points(catalog, catalog.files))
+
+
+def _compare(plan: Plan, own: Archived) -> None:
+    """A restore along another timeline proves nothing about the running cluster's."""
+    request, cut = plan.request, plan.path.cut
+    others = {str(timeline) for timeline in plan.catalog.histories} - {str(cut.history.timeline)}
+    if own.cluster_id == cut.history.cluster_id and own.timeline not in others:
+        location = request.repo or request.wal_dir
+        check_end(location, own, str(cut.history.timeline), cut.index)
+        check_rows(location, plan.catalog, own)

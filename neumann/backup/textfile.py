@@ -1,0 +1,33 @@
+"""The result of a drill as metrics, in a file for the textfile collector of Prometheus' node_exporter."""
+
+from __future__ import annotations
+
+import re
+
+from neumann.backup.verify import Verification
+from neumann.env.doors import Env
+from neumann.env.files import read_file, write_durable
+from neumann.env.owner import make_public
+from neumann.format.times import NS_PER_S
+
+_LAST = "last_success_timestamp_seconds"
+_LAST_LINE = re.compile(rf"^neumann_drill_{_LAST} ([0-9.]+)$".encode(), re.MULTILINE)
+
+
+def write_textfile(env: Env, path: str, report: Verification | None) -> None:
+    """A failed drill keeps the time of the last successful one. None is a drill that could not start."""
+    metrics: dict[str, float] = {_LAST: 0.0, "success": 0}
+    if report is not None and report.ok and report.drill is not None:
+        metrics = {
+            _LAST: env.clock.wall_ns() / NS_PER_S,
+            "success": 1,
+            "duration_seconds": report.seconds,
+            "rto_seconds": report.drill.rto_s,
+            "rpo_seconds": report.drill.rpo_s,
+            "recovered_index": report.drill.index,
+        }
+    elif env.disk.exists(path) and (before := _LAST_LINE.search(read_file(env.disk, path))) is not None:
+        metrics[_LAST] = float(before[1])
+    lines = [f"# TYPE neumann_drill_{name} gauge\nneumann_drill_{name} {n}\n" for name, n in metrics.items()]
+    write_durable(env.disk, path, "".join(lines).encode())
+    make_public(path)  # node_exporter runs as another user

@@ -1,0 +1,135 @@
+"""backup-verify and drill, and the parts of a report that every check of a repository prints."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from neumann.archive.sources import Source
+from neumann.backup import verify as engine
+from neumann.backup.repository import RepositoryFiles
+from neumann.backup.textfile import write_textfile
+from neumann.backup.verify import Scope, Verification
+from neumann.cli import output, settings
+from neumann.cli.call import Call, verb
+from neumann.cli.directories import ask_cluster, open_repository, places, repo_option
+from neumann.env import priority
+from neumann.format.times import time_text
+from neumann.recovery.catalog import exit_code_of
+from neumann.recovery.coverage import NO_CLUSTER
+from neumann.runtime import file_env
+
+
+@verb("backup-verify")
+@click.argument("wanted", metavar="[ID|latest]", default="latest")
+@click.option(
+    "--restore", "restores", is_flag=True, help="Read the whole repository, and restore this backup."
+)
+@repo_option
+def backup_verify(call: Call, wanted: str, restores: bool, repo: str | None) -> None:
+    """Read every row of a backup: the newest one, or that with this id or name. No node is needed.
+
+    They must be the rows that the cluster counted. With --restore this also reads every other file of the
+    repository. Then it rebuilds the state of this backup from the previous backup and the log, and compares
+    the rows. That needs disk space in TMPDIR, or else in /var/tmp.
+
+    Exits 4 if log is missing, 5 for corruption, 6 for files of another cluster, and 10 if there is no such
+    backup.
+    """
+    if not restores:  # a restore test belongs on another machine than the leader's
+        priority.be_idle()
+    scope = (engine.RESTORE_TEST if restores else engine.ONE_BACKUP)._replace(backup=wanted)
+    with open_repository(call, repo) as repository:
+        _show(call, check(call, repository, scope), scope)
+
+
+@verb("drill")
+@repo_option
+@click.option("--textfile", metavar="FILE", help="Write the result here, for Prometheus' node_exporter.")
+def drill(call: Call, repo: str | None, textfile: str | None) -> None:
+    """Read every byte of the repository, and restore from it three times. No node is needed.
+
+    First it does what backup-verify --restore does with the newest backup. Then it restores the latest state,
+    and prints how long that took (RTO) and how much time was lost (RPO). Last, it restores a random point in
+    time. That needs disk space in TMPDIR, or else in /var/tmp.
+
+    Exits as backup-verify does. If a node is configured, it also exits 4 if the cluster has archived more
+    than the repository holds, and 2 if the node refuses the token.
+    """
+    report: Verification | None = None
+    try:
+        with open_repository(call, repo) as repository:
+            report = check(call, repository, engine.FULL_DRILL)
+    finally:
+        if textfile is not None:
+            write_textfile(file_env(), settings.absolute(textfile), report)
+    _show(call, report, engine.FULL_DRILL)
+
+
+def check(call: Call, repository: RepositoryFiles | Source, scope: Scope) -> Verification:
+    """Run the verification engine, with a progress bar."""
+    if scope.restore:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
+    cluster = ask_cluster(call) if scope.log else NO_CLUSTER
+    with places() as files, output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
+        return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
+
+
+def finish(call: Call, report: Verification, body: dict[str, Any], lines: list[str]) -> None:
+    """Print a command's own result with the problems and what was skipped, and exit with their code."""
+    lines = [*lines, *(f"not checked  {output.one_line(what)}" for what in report.skipped)]
+    for error in report.problems:
+        lines.append(f"PROBLEM {output.one_line(error.message)}")
+        lines += [f"        remedy: {output.one_line(error.remedy)}"] if error.remedy else []
+    lines.append(f"problems found: {len(report.problems) or 'none'}")
+    problems = [{"error": one.message, "code": one.code, "remedy": one.remedy} for one in report.problems]
+    call.show({**body, "problems": problems, "skipped": report.skipped}, lambda: "\n".join(lines))
+    if not report.ok:
+        click.get_current_context().exit(exit_code_of(report.problems))
+
+
+def _show(call: Call, report: Verification, scope: Scope) -> None:
+    backup = report.backup
+    content = report.contents.get(backup.id) if backup is not None else None
+    body: dict[str, Any] = {
+        "id": backup.id if backup is not None else None,
+        "checked": scope.kind,
+        "time": time_text(backup.published.time_ns) if backup is not None else None,
+        "rows": content.rows if content is not None else None,
+        "content_digest": content.digest.hex() if content is not None else None,
+        "seconds": report.seconds,
+        "damage": [{"error": error.message, "remedy": error.remedy} for error in report.problems],
+    }
+    if scope.restore == "drill":
+        body["newest"] = _drill_json(report)
+    finish(call, report, body, list(_lines(report, scope)))
+
+
+def _drill_json(report: Verification) -> dict[str, Any] | None:
+    if (done := report.drill) is None:
+        return None
+    fields = {name: value for name, value in asdict(done).items() if value is not None}
+    if (random_ns := fields.pop("random_time_ns", None)) is not None:
+        fields["random_time"] = time_text(random_ns)
+    return {**fields, "time": time_text(done.time_ns)}
+
+
+def _lines(report: Verification, scope: Scope) -> Iterator[str]:
+    backup, done = report.backup, report.drill
+    if backup is None or (content := report.contents.get(backup.id)) is None:
+        return
+    same = "as the cluster counted" if backup.rows is not None else "no count to compare with"
+    if scope.restore and report.ok:
+        same += ", and as a restore gives"
+    yield f"{backup.id}  {time_text(backup.published.time_ns)}  {output.count(content.rows)} rows, {same}"
+    if done is not None:
+        yield (
+            f"newest    {output.count(done.index)}  {time_text(done.time_ns)}  {output.count(done.rows)} rows"
+            f"  RTO {output.duration(done.rto_s)}  RPO {output.duration(done.rpo_s)}"
+        )
+        if done.random_index is not None and done.random_time_ns is not None:
+            yield f"random    {output.count(done.random_index)}  {time_text(done.random_time_ns)}  restored"

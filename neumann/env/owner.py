@@ -1,0 +1,51 @@
+"""Paths that users name, and the owners and permissions of their files."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from neumann.env.disk import link_out_of
+from neumann.errors import BadInput, RefusedByState
+from neumann.format import names
+
+PathLike = str | os.PathLike[str]
+
+
+def path_text(path: PathLike) -> str:
+    """BadInput for anything but a path that is not empty."""
+    text = os.fspath(path) if isinstance(path, os.PathLike) else path
+    if not isinstance(text, str) or not text:
+        raise BadInput(f"invalid path {path!r:.80}")
+    return text
+
+
+def absolute_path(path: PathLike) -> str:
+    """From the working directory, with `~` expanded."""
+    return os.path.abspath(os.path.expanduser(path_text(path)))
+
+
+def check_links(
+    root: str,
+    remedy: str = "move its target into the directory, or mount it there",
+    only: re.Pattern[str] = re.compile(".*"),
+) -> None:
+    """Refuse a directory with a link that leads out of it: root would read or write there."""
+    if link := link_out_of(root, only):
+        raise RefusedByState(f"{link} is a link that leads out of {root}", remedy=remedy)
+
+
+def give_to_owner(root: str) -> None:
+    """Give the files that root has created in a data directory to its owner, who runs the server."""
+    if os.geteuid() != 0:
+        return
+    owner = os.stat(root)
+    for directory, below, files in os.walk(root):
+        below[:] = [name for name in below if name not in names.OF_FILE_SYSTEM]
+        for name in [".", *files]:
+            os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def make_public(path: str) -> None:
+    """Let every user read this file."""
+    os.chmod(path, 0o644)

@@ -1,0 +1,144 @@
+"""`PastState`: the rows at a point in time, read-only and without a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Self
+
+from neumann.client.arguments import text
+from neumann.client.rows import Row
+from neumann.config import LimitsConfig, StoreConfig
+from neumann.env.doors import Disk, Env
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput, NotFound
+from neumann.format.command import row_key, split_row_key, unpack_value
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.progress import Progress
+from neumann.query import statement
+from neumann.query.statement import Params, QueryResult
+from neumann.recovery.plan import Plan
+from neumann.recovery.restore import replay_into
+from neumann.snapshot.publish import newest_complete, open_published
+from neumann.snapshot.verify import open_view
+from neumann.store.cache import BlockCache
+from neumann.store.manifests import load_newest
+from neumann.store.view import View, scan_range
+from neumann.transfer.sources import ViewSource
+
+_ATTEMPTS = 3
+
+
+class PastState:
+    """The rows as they were after the log entry `index`, at `time_ns`. Made by `Repository.open_at`.
+
+    Its methods are those of a store, and they block. Rows do not expire. Close it to free its disk space.
+    """
+
+    def __init__(self, view: View, manifest: Manifest, time_ns: int = 0) -> None:
+        self.index = manifest.point.index
+        self.time_ns = max(manifest.time_ns, time_ns)
+        self._history = manifest.history
+        self._view: View | None = view
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the files. May be called twice."""
+        self._view = None
+
+    def get(self, table: str, key: str) -> Row | None:
+        """The row, or None."""
+        found = self._rows.get(row_key(text("table", table), text("key", key)))
+        if found is None or found[0] is None:
+            return None
+        return Row(table, key, unpack_value(found[0]), found[1], found[2])
+
+    def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[Row]:
+        """Rows in key order. `start` is inclusive and `stop` exclusive, also in reverse."""
+        bounds = text("start", start), text("stop", stop), text("prefix", prefix)
+        count = 0
+        for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
+            rows = list(zip(*run, strict=True))
+            for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
+                if limit is not None and count >= limit:
+                    return
+                assert packed is not None, "a view has no deleted rows"
+                count += 1
+                yield Row(table, split_row_key(row)[1], unpack_value(packed), revision, time_ns)
+
+    def tables(self) -> list[str]:
+        """The names of the tables that hold a row."""
+        return self._rows.tables()
+
+    def query(
+        self,
+        sql: str,
+        params: Params = (),
+        *,
+        rows_max: int | None = None,
+        interrupt: Callable[[], None] = lambda: None,
+    ) -> QueryResult:
+        """Run one SELECT. `interrupt` is called regularly, and may raise an error to end the query."""
+        rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
+        if rows_max < 1:
+            raise BadInput(f"rows_max must be at least 1, not {rows_max}")
+        return statement.run(self._rows, self.index, sql, params, rows_max=rows_max, check=interrupt)
+
+    def source(self) -> ViewSource:
+        """The rows in the form that `export` writes."""
+        return ViewSource(self._rows, self._history, self.time_ns)
+
+    @property
+    def _rows(self) -> View:
+        if self._view is None:
+            raise BadInput("this state is closed", remedy="read it inside `with repo.open_at(...) as past:`")
+        return self._view
+
+
+def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:
+    """Replay to the target of a plan. The files are unlinked once they are open, so nothing stays behind."""
+    try:
+        with scratch_directory() as scratch:
+            manifest, _, _ = replay_into(env, plan, scratch, progress)
+            return _open(env.disk, scratch, manifest, plan.path.target.time_ns)
+    finally:
+        plan.prefetcher.close()
+
+
+def open_snapshot(disk: Disk, directory: str) -> PastState:
+    """The published snapshot in this directory. NotFound if there is none."""
+    return _open(disk, directory, open_published(disk, directory))
+
+
+def open_newest(disk: Disk, root: str) -> PastState:
+    """The newest snapshot of a data directory. A running node may delete its files, so this retries."""
+    paths = Paths(root)
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
+                return _open(disk, paths.store, manifest)
+            if disk.exists(paths.snapshots) and (found := newest_complete(disk, paths.snapshots)) is not None:
+                return open_snapshot(disk, found.path)
+        except FileNotFoundError:
+            if attempt == _ATTEMPTS:
+                raise
+    raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")
+
+
+def _open(disk: Disk, directory: str, manifest: Manifest, time_ns: int = 0) -> PastState:
+    view = open_view(disk, directory, manifest, BlockCache(StoreConfig().cache_bytes_max))
+    return PastState(view, manifest, time_ns)
