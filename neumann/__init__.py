@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from neumann.env.local import StrPath
     from neumann.errors import NeumannError
     from neumann.query.statement import QueryResult
+    from neumann.repository import Repository
     from neumann.shared.store import SharedStore
 
 __version__ = "0.1.0"
@@ -36,6 +37,7 @@ __all__ = [
     "NeumannError",
     "Put",
     "QueryResult",
+    "Repository",
     "Row",
     "SharedStore",
     "Store",
@@ -52,6 +54,7 @@ _HOMES = {
     "NeumannError": "neumann.errors",
     "QueryResult": "neumann.query.statement",
     "SharedStore": "neumann.shared.store",
+    "Repository": "neumann.repository",
 }
 """Name -> module, which is loaded at first use: a tool that needs no node or no client starts in half the
 time."""

@@ -8,7 +8,7 @@ event loop and has no port. For several processes, peers or backups, see shared/
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
@@ -105,6 +105,9 @@ class EmbeddedStore(Store):
 
     async def status(self) -> Status:
         return Status(await self._own_node().status())
+
+    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
+        return await self._own_node().admin.run(name, **inputs)
 
     async def _commit(self, plain: command.Command) -> int:
         return await self.write(command.encode(plain))

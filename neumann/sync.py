@@ -91,6 +91,7 @@ class Store(LocksAndWatches):
     tables = _blocking(neumann.Store.tables)
     query = _blocking(neumann.Store.query)
     snapshot = _blocking(neumann.Store.snapshot)
+    backup = _blocking(neumann.Store.backup)
     restore_point = _blocking(neumann.Store.restore_point)
     status = _blocking(neumann.Store.status)
     index = _blocking(neumann.Store.index)

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Self, cast
 
 from neumann.client import arguments
@@ -139,6 +139,9 @@ class Client(Store):
 
     async def restore_point(self, name: str) -> dict[str, Any]:
         return dict(await self._call("admin.restore_point", ({"name": arguments.text("name", name)},)))
+
+    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
+        return dict(await self._call(f"op.{name}", (inputs,), repeatable=True))
 
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         return cast("Sequence[Any] | None", await self._call("get", (table, key, stale)))

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Any
 
+from neumann.client.arguments import text
 from neumann.client.locks import Held, hold
 from neumann.client.watch import Watchable
+
+if TYPE_CHECKING:
+    from neumann.backup.take import BackupResult
+    from neumann.env.owner import PathLike
+    from neumann.progress import Progress
 
 
 class Store(Watchable):
@@ -22,3 +31,18 @@ class Store(Watchable):
         A block that ends without an error held the lock throughout. If the lock is lost, the block is
         cancelled and raises LockLost."""
         return hold(self, name, ttl, wait_s)
+
+    async def backup(
+        self, repository: PathLike, *, name: str = "", progress: Progress | None = None
+    ) -> BackupResult:
+        """Back up the current state to an existing directory, to `host:path` or to `s3://bucket/prefix`.
+
+        Writes continue. Only table files that the repository lacks are copied. `progress` is called from
+        another thread with (bytes copied, bytes to copy). See `neumann.Repository` for restores."""
+        from neumann.client.backup import back_up  # a store that takes no backup starts faster
+
+        return await back_up(self._operation, repository, text("name", name), progress)
+
+    @abstractmethod
+    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
+        """Run an operation of node/admin.py that may safely be repeated."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import time
+from collections.abc import Mapping
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import click
 
-from neumann.backup.take import BackupResult, RowCount, take_backup
+from neumann.backup.remote import RemoteCluster
+from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import open_repository, repo_option
@@ -17,8 +19,13 @@ from neumann.env import priority
 from neumann.env.clock import RealClock
 from neumann.format.times import time_text
 
-_POLL_S = 0.2
-_PAUSE_SHARE, _PAUSE_S_MAX = 4, 1.0
+_ROUTES = {
+    "snapshot": "POST /admin/snapshot",
+    "snapshot_content": "GET /admin/snapshots/{id}/content",
+    "cluster_info": "GET /admin/cluster",
+    "status": "GET /admin/status",
+    "archive_flush": "POST /admin/archive/flush",
+}
 
 
 @verb("backup-create")
@@ -38,7 +45,7 @@ def backup_create(call: Call, name: str, repo: str | None) -> None:
         open_repository(call, repo) as repository,
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
-        cluster = _Cluster(call.node)
+        cluster = RemoteCluster(partial(_over_http, call.node))
         done = take_backup(repository, cluster, RealClock(), name=name, config=call.config, progress=progress)
     if done.archived and not done.has_log:
         call.note(f"{repository.location} has no log: only its backups can be restored, no time between them")
@@ -54,59 +61,11 @@ def _text(done: BackupResult) -> str:
     )
 
 
-class _Cluster:
-    def __init__(self, node: Endpoint) -> None:
-        self._node = node
-
-    def snapshot(self) -> str:
-        return str(self._node.post("/admin/snapshot").body["id"])
-
-    def files(self, snapshot_id: str) -> _NodeFiles:
-        return _NodeFiles(self._node, f"/admin/snapshots/{snapshot_id}/files")
-
-    def count(self, snapshot_id: str) -> RowCount:
-        while (count := self._node.get(f"/admin/snapshots/{snapshot_id}/content").body)["rows"] is None:
-            time.sleep(_POLL_S)
-        return RowCount(count["rows"], count["content_digest"], count["node_id"])
-
-    def info(self) -> dict[str, Any]:
-        return dict(self._node.get("/admin/cluster").body)
-
-    def flush_archive(self) -> bool:
-        if not self._node.get("/admin/status").body["archive"]["on"]:
-            return False
-        self._node.post("/admin/archive/flush")
-        return True
-
-
-class _NodeFiles:
-    def __init__(self, node: Endpoint, path: str) -> None:
-        self._node = node
-        self._path = path
-
-    def open(self, path: str) -> _NodeFile:
-        return _NodeFile(self._node, f"{self._path}/{path}")
-
-
-class _NodeFile:
-    """See doors.ReadableFile. After each read it leaves the node alone for some times as long as that took.
-    So a busy node is asked less often."""
-
-    def __init__(self, node: Endpoint, path: str) -> None:
-        self._node = node
-        self._path = path
-        self._size = node.read(path, 0, 0)[1]
-
-    def pread(self, length: int, offset: int) -> bytes:
-        if length <= 0 or offset >= self._size:
-            return b""
-        begun_s = time.monotonic()
-        data = self._node.read(self._path, offset, offset + length - 1)[0]
-        time.sleep(min(_PAUSE_S_MAX, _PAUSE_SHARE * (time.monotonic() - begun_s)))
-        return data
-
-    def size(self) -> int:
-        return self._size
-
-    def close(self) -> None:
-        """Nothing is open."""
+def _over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
+    """By the routes, which nodes of earlier releases have too."""
+    if operation == "snapshot_read":
+        first, path = inputs["offset"], f"/admin/snapshots/{inputs['id']}/files/{inputs['name']}"
+        data, size = node.read(path, first, first + inputs["length"] - 1)
+        return {"data": data, "size": size}
+    method, path = _ROUTES[operation].format_map(inputs).split()
+    return dict(node.request(method, path).body)

@@ -25,7 +25,7 @@ _Body = dict[str, Any]
 @click.option(
     "--data-dir", metavar="DIR", help="Read the newest snapshot in this directory, without a server."
 )
-@click.option("--snapshot", "snapshot_dir", metavar="DIR", help="Read this snapshot, without a server.")
+@click.option("--snapshot", metavar="DIR", help="Read this snapshot, without a server.")
 @archive_options
 @target_options
 def query(
@@ -34,7 +34,7 @@ def query(
     stale: bool,
     rows_max: int | None,
     data_dir: str | None,
-    snapshot_dir: str | None,
+    snapshot: str | None,
     archive: ArchiveOptions,
     target: TargetOptions,
 ) -> None:
@@ -43,11 +43,11 @@ def query(
     Each row has the columns key, revision and time, and one for each field of its value. A value that is not
     a map is in the column value. For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
-    if data_dir is None and snapshot_dir is None and not archive.is_given and not target.is_given:
+    if data_dir is None and snapshot is None and not archive.is_given and not target.is_given:
         asked = {"sql": sql, "stale": stale, "rows_max": rows_max}
         body = call.node.post("/query", asked).body
     else:
-        state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot_dir, stale=stale)
+        state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot, stale=stale)
         result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
         rows = [values.plain(list(row)) for row in result.rows]
         body = {"columns": result.columns, "rows": rows, "index": result.index}

@@ -1,0 +1,81 @@
+"""`take.Cluster` over the admin operations of a node, whatever carries them: HTTP, RPC or a direct call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from neumann.backup.take import RowCount
+from neumann.env.clock import RealClock, sleep
+from neumann.format.times import NS_PER_S
+from neumann.snapshot.transfer import CHUNK_BYTES_MAX
+
+Operation = Callable[[str, Mapping[str, object]], Mapping[str, Any]]
+"""Runs the operation of node/admin.py with this name and these inputs, and blocks until it has a result."""
+
+_POLL_S = 0.2
+_PAUSE_FACTOR, _PAUSE_S_MAX = 4, 1.0
+
+
+class RemoteCluster:
+    """See take.Cluster."""
+
+    def __init__(self, run: Operation) -> None:
+        self._run = run
+
+    def snapshot(self) -> str:
+        return str(self._run("snapshot", {})["id"])
+
+    def files(self, snapshot_id: str) -> _SnapshotFiles:
+        return _SnapshotFiles(self._run, snapshot_id)
+
+    def count(self, snapshot_id: str) -> RowCount:
+        while (count := self._run("snapshot_content", {"id": snapshot_id}))["rows"] is None:
+            sleep(_POLL_S)
+        return RowCount(count["rows"], count["content_digest"], count["node_id"])
+
+    def info(self) -> Mapping[str, object]:
+        return self._run("cluster_info", {})
+
+    def flush_archive(self) -> bool:
+        if not self._run("status", {})["archive"]["on"]:
+            return False
+        self._run("archive_flush", {})
+        return True
+
+
+class _SnapshotFiles:
+    def __init__(self, run: Operation, snapshot_id: str) -> None:
+        self._run = run
+        self._id = snapshot_id
+
+    def open(self, path: str) -> _SnapshotFile:
+        return _SnapshotFile(self._run, {"id": self._id, "name": path})
+
+
+class _SnapshotFile:
+    """See doors.ReadableFile. Each read is followed by a pause in proportion to its duration, so a backup
+    slows down when the node is busy."""
+
+    def __init__(self, run: Operation, file: Mapping[str, object]) -> None:
+        self._run = run
+        self._file = file
+        self._size = int(run("snapshot_read", {**file, "offset": 0, "length": 1})["size"])
+
+    def pread(self, length: int, offset: int) -> bytes:
+        end, started_ns = min(offset + length, self._size), RealClock.monotonic_ns()
+        data = b"".join(
+            self._read(start, min(CHUNK_BYTES_MAX, end - start))
+            for start in range(offset, end, CHUNK_BYTES_MAX)
+        )
+        sleep(min(_PAUSE_S_MAX, _PAUSE_FACTOR * (RealClock.monotonic_ns() - started_ns) / NS_PER_S))
+        return data
+
+    def size(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        """Nothing is open."""
+
+    def _read(self, offset: int, length: int) -> bytes:
+        return bytes(self._run("snapshot_read", {**self._file, "offset": offset, "length": length})["data"])

@@ -1,0 +1,30 @@
+"""`Store.backup`: copies a snapshot of the store into a repository, from a thread of the calling process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any
+
+from neumann.backends.location import resolve
+from neumann.backup.access import opened
+from neumann.backup.remote import RemoteCluster
+from neumann.backup.take import BackupResult, take_backup
+from neumann.env.owner import PathLike, path_text
+from neumann.env.threads import Bridge
+from neumann.progress import Progress
+
+Operation = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
+
+
+async def back_up(
+    operation: Operation, repository: PathLike, name: str, progress: Progress | None
+) -> BackupResult:
+    """A cancelled backup leaves what a killed one does: files that the next backup reuses or removes."""
+    location, bridge = resolve(path_text(repository)), Bridge()
+    cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
+
+    def work() -> BackupResult:
+        with opened(location) as (env, files):
+            return take_backup(files, cluster, env.clock, name=name, progress=progress)
+
+    return await bridge.run(work)

@@ -1,0 +1,237 @@
+"""`Repository`: list, verify, restore and maintain backups from Python. No node is needed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Literal
+
+from neumann.backends.location import resolve
+from neumann.backup import copy, expire, listing, manage, verify
+from neumann.backup.access import opened
+from neumann.backup.policy import Keep
+from neumann.backup.restoring import prepare
+from neumann.config import BackupConfig, NodeConfig
+from neumann.env.doors import Env
+from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput
+from neumann.format.names import Paths
+from neumann.format.times import time_text
+from neumann.progress import Progress
+from neumann.recovery.adopt import read_identity
+from neumann.recovery.plan import Request
+from neumann.recovery.restore import carry_out
+from neumann.recovery.targets import Target, parse_target, parse_time
+
+if TYPE_CHECKING:
+    from neumann.past import PastState
+
+_DEPTHS = {"quick": verify.QUICK, "full": verify.FULL, "restore": verify.FULL_DRILL}
+_EMBEDDED = "embedded"
+"""The node id that `neumann.open` uses by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreResult:
+    """The state that a restore reached, or that it would reach after a dry run."""
+
+    index: int
+    time_ns: int
+    base: str
+    """The id of the backup from which the log was replayed; "" if the log starts at its first entry."""
+    notes: tuple[str, ...]
+    """What an operator should know, such as writes that the restore leaves out."""
+    dry_run: bool = False
+    rows: int | None = None
+    content_digest: str = ""
+    timeline: str = ""
+    """The new timeline that the restore started."""
+    already: bool = False
+    """The directory had been restored to this state before, and nothing was changed."""
+    aside: str = ""
+    """The name below aside/ of the state that was replaced, if there was one."""
+
+
+class Repository:
+    """The backups and the archived log in a directory, in `host:path` or in `s3://bucket/prefix`.
+
+    Every method blocks, and opens and closes its own connections, so any thread may call it. Failures are the
+    classes of `neumann.errors`. `progress` is called with (work done, total work).
+    """
+
+    def __init__(self, location: PathLike) -> None:
+        self.location = resolve(path_text(location))
+
+    def __repr__(self) -> str:
+        return f"Repository({self.location!r})"
+
+    def list(self) -> listing.Listing:
+        """The backups, newest first, and the timelines with their restorable windows."""
+        with opened(self.location) as (env, files):
+            return listing.list_repository(files, Keep.of(BackupConfig()), env.clock.wall_ns())
+
+    def verify(
+        self,
+        depth: Literal["quick", "full", "restore"] = "full",
+        *,
+        record: bool = True,
+        progress: Progress | None = None,
+    ) -> verify.Verification:
+        """Check the repository. Problems are in the result; only a check that cannot run raises an error.
+
+        "quick" reads listings, records and headers. "full" reads every byte, and the rows of the newest
+        backup. "restore" also runs real restores in TMPDIR. The last two record their result, which marks
+        that backup as verified; with read-only access, pass `record=False`.
+        """
+        if depth not in _DEPTHS:
+            raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(_DEPTHS)}")
+        scope = _DEPTHS[depth]
+        with opened(self.location) as (_, files):
+            return verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
+
+    def restore(
+        self,
+        path: PathLike,
+        *,
+        until: datetime | str | None = None,
+        until_index: int | None = None,
+        until_name: str | None = None,
+        exclusive: bool = False,
+        timeline: str = "",
+        dry_run: bool = False,
+        as_new_cluster: bool = False,
+        node_id: str | None = None,
+        again: bool = False,
+        progress: Progress | None = None,
+    ) -> RestoreResult:
+        """Restore the data directory `path` to exactly one target. `neumann.open(path)` opens the result.
+
+        `until` is "latest" or an aware datetime, `until_name` a restore point or a backup's name or id.
+        `exclusive` stops just before the target. Existing state is moved to aside/. Stop the whole cluster
+        first: only this directory's lock is checked.
+
+        `as_new_cluster` makes an independent copy, such as one for staging. `node_id` defaults to that of the
+        directory. A repeated call changes nothing, unless `again`.
+        """
+        root = absolute_path(path)
+        with opened(self.location) as (env, files):
+            check_links(root)
+            own = NodeConfig(id=node_id or _node_id_in(env, root))
+            request = Request(
+                _target(env, until, until_index, until_name, exclusive),
+                root,
+                own.id,
+                own.advertise,
+                repo=files.location,
+                timeline=timeline,
+                as_new_cluster=as_new_cluster,
+                again=again,
+            )
+            plan = prepare(env, request, files, dry_run=dry_run)
+            cut, base = plan.path.cut, plan.path.snapshot
+            planned = cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
+            if dry_run:
+                plan.prefetcher.close()
+                return RestoreResult(*planned, dry_run=True)
+            report = carry_out(env, plan, progress)
+            give_to_owner(root)
+        return RestoreResult(
+            *planned,
+            rows=report.restored.rows,
+            content_digest=report.restored.digest.hex(),
+            timeline=str(report.restored.timeline),
+            already=report.already,
+            aside=report.adopted.aside_id if report.adopted is not None else "",
+        )
+
+    def open_at(
+        self,
+        until: datetime | str | None = None,
+        *,
+        until_index: int | None = None,
+        until_name: str | None = None,
+        exclusive: bool = False,
+        timeline: str = "",
+        progress: Progress | None = None,
+    ) -> PastState:
+        """The rows at a target of `restore`, read-only. Needs disk space in TMPDIR until it is closed."""
+        from neumann.past import open_planned
+
+        with opened(self.location) as (env, files), scratch_directory() as empty:
+            target = _target(env, until, until_index, until_name, exclusive)
+            request = Request(
+                target, empty, _EMBEDDED, "", repo=files.location, timeline=timeline, as_new_cluster=True
+            )
+            return open_planned(env, prepare(env, request, files), progress)
+
+    def expire(
+        self,
+        *,
+        confirm: bool = False,
+        keep_days: int | None = None,
+        keep_min: int | None = None,
+        progress: Progress | None = None,
+    ) -> expire.Expiry:
+        """Apply the retention policy, or without `confirm` report what that would do.
+
+        One run marks files, and a run at least an hour later deletes them. `keep_days` and `keep_min` replace
+        the defaults of `[backup] keep_full_days` and `keep_min`.
+        """
+        for name, value in (("keep_days", keep_days), ("keep_min", keep_min)):
+            if value is not None and value < 1:
+                raise BadInput(f"{name} must be at least 1, not {value}")
+        keep = Keep.of(BackupConfig(), keep_days, keep_min)
+        with opened(self.location) as (env, files):
+            return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
+
+    def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:
+        """Keep the backup with this id or name regardless of its age, forever or `until` a time."""
+        until_ns = None if until is None else parse_time(_time_text(until))
+        with opened(self.location) as (_, files):
+            return manage.pin(files, backup, until_ns)
+
+    def unpin(self, backup: str) -> None:
+        """Let retention apply to the backup again."""
+        with opened(self.location) as (_, files):
+            manage.unpin(files, backup)
+
+    def delete(self, backup: str, *, force: bool = False) -> manage.DeletedBackup:
+        """Delete one backup. Unless forced, RefusedByState for a pinned one, the last verified one, and the
+        only base of a restorable window. Shared table files are left to `expire`."""
+        with opened(self.location) as (env, files):
+            return manage.delete(files, backup, env.clock.wall_ns(), force=force)
+
+    def copy_to(self, other: Repository | PathLike, *, progress: Progress | None = None) -> copy.CopyResult:
+        """Copy what `other` lacks, and check every byte on the way. Nothing is deleted there."""
+        target = other if isinstance(other, Repository) else Repository(other)
+        with opened(self.location) as (env, files), opened(target.location) as (_, there):
+            return copy.copy(files, there, env.clock.wall_ns, progress)
+
+
+def _target(
+    env: Env, until: datetime | str | None, index: int | None, name: str | None, exclusive: bool
+) -> Target:
+    if [until, index, name].count(None) != 2:
+        raise BadInput(
+            "name exactly one recovery target",
+            remedy='until="latest", until=an aware datetime, until_index=N or until_name=NAME',
+        )
+    if not isinstance(index, int | None) or not isinstance(name, str | None):
+        raise BadInput("until_index must be an int, and until_name a str")
+    text = until if isinstance(until, str | None) else _time_text(until)
+    return parse_target(text, index, name, exclusive, now_ns=env.clock.wall_ns())
+
+
+def _time_text(time: object) -> str:
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
+    microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    return time_text(max(0, microseconds) * 1000)
+
+
+def _node_id_in(env: Env, root: str) -> str:
+    try:
+        return read_identity(env.disk, Paths(root)).node_id
+    except FileNotFoundError:
+        return _EMBEDDED

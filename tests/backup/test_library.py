@@ -1,0 +1,219 @@
+"""The public Python API: `db.backup` and `neumann.Repository`, on every backend."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import signal
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import errors
+from tests.cli.conftest import Server, run_admin
+
+EXAMPLE = """
+import asyncio, sys
+from datetime import UTC, datetime
+
+for extra in sys.argv[2:]:
+    sys.modules[extra] = None  # importing it fails, as without the package
+import neumann
+
+
+async def main(location):
+    async with neumann.open("live") as db:
+        await db.put("cities", "berlin", {"country": "DE"})
+        backup = await db.backup(location, name="before-upgrade")
+        await db.delete("cities", "berlin")
+        later = await db.backup(location)
+    assert (backup.rows, later.rows) == (1, 0) and backup.time_ns < later.time_ns
+
+    repo = neumann.Repository(location)
+    assert [(one.id, one.name, one.verified) for one in repo.list().backups] == [
+        (later.id, "", False), (backup.id, "before-upgrade", False)
+    ]
+    assert repo.list().timelines[0].windows
+    for depth in ("quick", "full", "restore"):
+        report = repo.verify(depth=depth)
+        assert report.ok and not report.problems and report.skipped, report
+    assert repo.list().backups[0].verified
+    with repo.open_at(until_name="before-upgrade") as past:
+        assert past.get("cities", "berlin").value == {"country": "DE"}
+    assert repo.restore("newest", until="latest").rows == 0
+    assert repo.restore("data", until_name=backup.id).rows == 1
+    async with neumann.open("data") as db:
+        assert (await db.get("cities", "berlin")).value == {"country": "DE"}
+        await db.put("cities", "bonn", 1)
+
+    assert not repo.expire(confirm=False).deleted
+    repo.pin(backup.id)
+    copy = neumann.Repository("copy")
+    assert not repo.copy_to(copy).problems and copy.verify().ok
+    repo.delete(backup.id, force=True)
+    assert [one.id for one in repo.list().backups] == [later.id] and repo.verify().ok
+
+
+asyncio.run(main(sys.argv[1]))
+"""
+
+
+def test_the_example(place: str, tmp_path: Path) -> None:
+    """A directory needs only the base dependencies. The blocking calls run inside an event loop."""
+    (tmp_path / "copy").mkdir()
+    extras = ["click", "aiohttp", "prometheus_client", "apsw", "botocore", "cryptography"]
+    command = [sys.executable, "-W", "error", "-c", EXAMPLE, place, *(extras if place[0] == "/" else ())]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    """A repository with a log: five rows, the backup `five`, a time, the deletion of two rows, and a row."""
+    root = tmp_path_factory.mktemp("history")
+    (root / "repo/wal").mkdir(parents=True)
+    server = Server(root / "server")
+    server.config.write_text(server.config.read_text().replace(str(server.archive), f"{root}/repo/wal"))
+    server.start("--bootstrap")
+    with neumann.sync.connect(server.address) as db:
+        for key in "abcde":
+            db.put("t", key, {"n": ord(key), "raw": b"\0"})
+        backup = db.backup(root / "repo", name="five")
+        between = datetime.now(UTC)
+        db.delete("t", "a")
+        db.restore_point("four")
+        db.delete("t", "b")
+        db.put("u", "k", 1)
+        db.backup(root / "repo", name="four")
+    assert server.stop() == 0
+    assert backup.archived and backup.has_log
+    return neumann.Repository(root / "repo"), backup, between
+
+
+@pytest.fixture
+def admin(monkeypatch):
+    return lambda *words: run_admin(words, {}, monkeypatch)
+
+
+def keys(rows) -> str:
+    return "".join(row.key for row in rows)
+
+
+def test_reading_the_past(history, tmp_path: Path, monkeypatch) -> None:
+    repo, backup, between = history
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    with repo.open_at(until=between.astimezone(timezone(timedelta(hours=-7)))) as past:
+        assert not list(tmp_path.iterdir())
+        assert (past.tables(), keys(past.scan("t")), past.get("u", "k")) == (["t"], "abcde", None)
+        assert keys(past.scan("t", start="b", stop="e", reverse=True, limit=2)) == "dc"
+        assert keys(past.scan("t", prefix="c")) == "c"
+        assert past.query("SELECT SUM(n) FROM t WHERE key < ?", ["c"]).rows == [(195,)]
+    with pytest.raises(errors.BadInput):
+        past.get("t", "a")
+    with repo.open_at("latest") as past:
+        assert (past.tables(), keys(past.scan("t")), past.get("t", "a")) == (["t", "u"], "cde", None)
+    with repo.open_at(until_name=backup.id) as past:
+        assert past.time_ns == backup.time_ns
+
+
+def test_a_restore_point_has_precedence_over_a_backup_of_its_name(history, admin, tmp_path: Path) -> None:
+    repo = history[0]
+    assert keys(repo.open_at(until_name="four").scan("t")) == "bcde"
+    words = ("--repo", repo.location, "--data-dir", tmp_path, "--node-id", "n", "--format", "json")
+    assert admin("backup-restore", "four", *words).json["restored"]["rows"] == 4
+    assert keys(repo.open_at(until_name="five").scan("t")) == "abcde"
+    assert admin("backup-restore", "six", *words).code == errors.NotFound.exit_code
+
+
+def test_the_commands_read_the_past(history, admin) -> None:
+    past = ("--repo", history[0].location, "--until-name", "five")
+    assert admin("get", "t", "a", *past).json == {"n": 97, "raw": {"$bytes": "AA=="}}
+    assert admin("get", "u", "k", *past).code == errors.NotFound.exit_code
+    scanned = admin("scan", "t", "--reverse", "--limit", "2", *past).out
+    assert [line[0] for line in scanned.splitlines()] == ["e", "d"]
+    assert admin("query", "SELECT COUNT(*) FROM t", *past, "--format", "json").json["rows"] == [[5]]
+    assert admin("get", "t", "a", "--stale", *past).code == errors.BadInput.exit_code
+    assert admin("get", "t", "a", *past[:2], "--until-index", "0").code == errors.NotFound.exit_code
+
+
+def test_a_dry_run_and_a_repetition_change_nothing(history, tmp_path: Path) -> None:
+    repo, backup, between = history
+    planned = repo.restore(tmp_path / "data", until=between, dry_run=True)
+    assert (planned.dry_run, planned.base, planned.rows) == (True, backup.id, None)
+    assert not list(tmp_path.iterdir())
+    done = repo.restore(tmp_path / "data", until=between, node_id="x", as_new_cluster=True)
+    assert (done.index, done.rows, done.already) == (planned.index, 5, False)
+    assert repo.restore(tmp_path / "data", until=between, as_new_cluster=True).already
+    with neumann.sync.open(str(tmp_path / "data"), node_id="x") as db:
+        assert keys(db.scan("t")) == "abcde"
+        with pytest.raises(errors.InUse):
+            repo.restore(tmp_path / "data", until="latest", as_new_cluster=True)
+
+
+@pytest.mark.parametrize(
+    ("target", "error"),
+    [
+        ({}, errors.BadInput),
+        ({"until": datetime(2024, 1, 15)}, errors.BadInput),
+        ({"until": 5}, errors.BadInput),
+        ({"until": "latest", "until_index": 3}, errors.BadInput),
+        ({"until_name": "five", "exclusive": True}, errors.BadInput),
+        ({"until_name": "six"}, errors.BeyondArchive),
+        ({"until": "3 weeks ago"}, errors.BeyondArchive),
+    ],
+)
+def test_a_bad_target_changes_nothing(history, tmp_path: Path, target, error) -> None:
+    with pytest.raises(error):
+        history[0].restore(tmp_path / "data", **target)
+    assert not list(tmp_path.iterdir())
+
+
+def test_failures_are_errors_of_neumann(history, tmp_path: Path) -> None:
+    with pytest.raises(errors.NotFound):
+        neumann.Repository(tmp_path / "unmounted").list()
+    with pytest.raises(errors.NotFound):
+        neumann.Repository(tmp_path).verify()
+    (tmp_path / "file").touch()
+    with pytest.raises(errors.NeumannError):
+        history[0].restore(tmp_path / "file/data", until="latest")
+
+
+def test_the_process_is_left_as_it_is(history, tmp_path: Path) -> None:
+    def process() -> object:
+        handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
+        return gc.isenabled(), os.nice(0), os.sched_getscheduler(0), handlers
+
+    before, seen = process(), []
+    history[0].restore(tmp_path, until_name="four", progress=lambda done, total: seen.append(process()))
+    assert history[0].verify("restore", record=False, progress=lambda done, total: seen.append(process())).ok
+    assert len(seen) > 1 and all(during == before for during in [*seen, process()])
+    assert not history[0].list().checks
+
+
+async def test_a_cancelled_backup_stops_and_leaves_no_corruption(tmp_path: Path) -> None:
+    (tmp_path / "repo").mkdir()
+    loop = asyncio.get_running_loop()
+    async with neumann.open(str(tmp_path / "data")) as db:
+        await db.put("t", "k", 1)
+
+        async def cancel() -> None:
+            task.cancel()
+            await asyncio.wait([task])
+
+        def progress(done: int, total: int) -> None:
+            asyncio.run_coroutine_threadsafe(cancel(), loop).result()
+
+        task = asyncio.create_task(db.backup(tmp_path / "repo", name="cancelled", progress=progress))
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        await db.put("t", "l", 1)
+        assert (await db.backup(tmp_path / "repo")).rows == 2
+        await loop.shutdown_default_executor()
+    repo = neumann.Repository(tmp_path / "repo")
+    assert repo.verify().ok and "cancelled" not in [backup.name for backup in repo.list().backups]
