@@ -216,7 +216,7 @@ def _survey(text: TextIO, header: _Header, reading: Reading) -> dict[str, _Colum
             if not name:
                 column.has_data = True
                 continue
-            if not reading.raw and is_escaped(cell):
+            if not reading.raw and is_escaped(cell, name == header.key):
                 column.escaped = column.escaped or _Cell(line, cell)
                 column.escaped_count += 1
             if name not in untyped and not (column.text and column.has_data):
@@ -255,7 +255,7 @@ def _records(text: TextIO, header: _Header, reading: Reading, as_text: set[str])
             check_decoded(header.delimiter.join(cells.values()))
             cells.pop("", None)
             key = cells.pop(header.key, "")
-            key = name_of(key.strip() if unescaped(key) == key else key[1:], header.key)
+            key = name_of(key[1:] if not reading.raw and is_escaped(key, True) else key.strip(), header.key)
             seconds = _seconds(cells.pop(EXPIRES_COLUMN, ""), reading.decimal)
             fields = {
                 name: unescaped(cell) if name in as_text else _parse(cell, reading.decimal)

@@ -11,7 +11,7 @@ from neumann.env.streams import spool
 from neumann.errors import BadInput, NotFound
 from neumann.format import values
 from neumann.progress import Progress, no_progress
-from neumann.transfer.records import EXPIRES_COLUMN, escape
+from neumann.transfer.records import EXPIRES_COLUMN, escape, escape_key
 from neumann.transfer.sources import Expiries, Row, Source
 
 _NEEDS_QUOTES = re.compile(r'[",\r\n]')
@@ -47,7 +47,7 @@ def export_rows(
             progress(count, -1)
             yield row
 
-    for line in _csv_lines(counted(), str if raw else escape) if as_csv else map(_json_line, counted()):
+    for line in _csv_lines(counted(), raw) if as_csv else map(_json_line, counted()):
         write(line)
     return Exported(count, expiring)
 
@@ -73,7 +73,7 @@ def _json_line(row: Row) -> str:
     return f"{json.dumps(fields, ensure_ascii=False)}\n"
 
 
-def _csv_lines(rows: Iterable[Row], text: Callable[[str], str]) -> Iterator[str]:
+def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
     """The header and the rows. The columns are known only after the last row, so the rows are spooled."""
     columns: dict[str, None] = {}
     with spool() as spooled:
@@ -88,17 +88,19 @@ def _csv_lines(rows: Iterable[Row], text: Callable[[str], str]) -> Iterator[str]
             columns.update(dict.fromkeys(fields))
             spooled.write(f"{json.dumps([row.key, fields])}\n")
         spooled.seek(0)
-        yield _csv_line(["key", *columns], text)
+        yield _csv_line("key", columns, raw)
         for line in spooled:
             key, fields = json.loads(line)
-            yield _csv_line([key, *map(fields.get, columns)], text)
+            yield _csv_line(key, map(fields.get, columns), raw)
 
 
-def _csv_line(cells: Iterable[object], text: Callable[[str], str]) -> str:
+def _csv_line(key: str, cells: Iterable[object], raw: bool) -> str:
     """Not csv.writer, which leaves a bare carriage return unquoted unless lines end with one."""
-    texts = (
-        "" if cell is None else text(cell) if isinstance(cell, str) else json.dumps(cell, ensure_ascii=False)
-        for cell in cells
-    )
-    quoted = ('"' + cell.replace('"', '""') + '"' if _NEEDS_QUOTES.search(cell) else cell for cell in texts)
+    texts = [key if raw else escape_key(key)]
+    for cell in cells:
+        if isinstance(cell, str):
+            texts.append(cell if raw else escape(cell))
+        else:
+            texts.append("" if cell is None else json.dumps(cell, ensure_ascii=False))
+    quoted = ('"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text for text in texts)
     return ",".join(quoted) + "\n"

@@ -17,6 +17,7 @@ from neumann.transfer.reading import records_of
 from neumann.transfer.records import Notice, Notify, Reading, Record
 
 _BATCH_BYTES = 1024 * 1024
+_PROGRESS_ROWS = 100
 _LARGEST = command.Limits(limits.KEY_BYTES_MAX, limits.VALUE_BYTES_MAX, limits.BATCH_ROWS_MAX)
 """A node may have lower limits, and then refuses the row itself."""
 _LOCKS = "locks"
@@ -76,9 +77,10 @@ class Import:
             size = file.seek(0, io.SEEK_END)
             file.seek(0)
             with records_of(file, reading, self._notify) as records:
-                for record in records:
+                for number, record in enumerate(records):
                     self._add(record, seen)
-                    progress(file.tell(), size)
+                    if not number % _PROGRESS_ROWS:
+                        progress(file.tell(), size)
             self._flush()
         if self.counts == Counts():
             raise BadInput("the file has no rows", remedy="check the command that produced it")

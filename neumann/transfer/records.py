@@ -69,9 +69,14 @@ def escape(text: str) -> str:
     return f"'{text}" if text.startswith(_FORMULA) else text
 
 
-def is_escaped(cell: str) -> bool:
-    """Whether `escape` could have added the first character."""
-    return cell.startswith(_ESCAPED)
+def escape_key(key: str) -> str:
+    """The same for a key. Import trims unescaped keys, so one with surrounding spaces is escaped too."""
+    return escape(key) if key == key.strip() else f"'{key}"
+
+
+def is_escaped(cell: str, is_key: bool = False) -> bool:
+    """Whether `escape`, or `escape_key`, could have added the first character."""
+    return cell.startswith(_ESCAPED) or (is_key and cell.startswith("'") and cell[1:] != cell[1:].strip())
 
 
 def lines_of(text: TextIO) -> Iterator[str]:

@@ -298,6 +298,8 @@ FORMULAS = [
     "a\rb",
     "a\r\nb",
     "x=1",
+    " padded",
+    "padded ",
 ]
 
 
