@@ -1,0 +1,49 @@
+"""Every key that the configured limit allows works in every command."""
+
+import json
+
+import pytest
+
+from neumann.format.limits import KEY_BYTES_MAX
+from tests.cli.conftest import Server
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    running = Server(tmp_path_factory.mktemp("server"))
+    running.config.write_text(f"{running.config.read_text()}\n[limits]\nkey_bytes_max = {KEY_BYTES_MAX}\n")
+    running.start("--bootstrap")
+    yield running
+    assert running.stop() == 0
+
+
+def keys_of(ended):
+    assert ended.code == 0, ended.err[:300]
+    return [json.loads(line)["key"] for line in ended.out.splitlines()]
+
+
+@pytest.mark.parametrize("stem", ["k" * 8999, "京" * (KEY_BYTES_MAX // 3)], ids=["9000 bytes", "the limit"])
+def test_one_row(ask, stem):
+    """A character outside ASCII triples in a URL."""
+    key, table = f"{stem}a", f"one {len(stem)}"
+    since = ask("put", table, "first", "0", "--format", "json").json["revision"]
+    assert ask("put", table, key, "1", "--expires-in", "3600").code == 0
+    assert ask("get", table, key).json == 1
+    bounds = ("--prefix", stem, "--start", key, "--stop", f"{stem}b")
+    assert keys_of(ask("scan", table, *bounds, "--format", "json")) == [key]
+    assert keys_of(ask("watch", table, "--prefix", key, "--since", since, "--limit", "1")) == [key]
+    assert keys_of(ask("export", table, "--prefix", key)) == [key]
+    assert ask("query", f'SELECT MAX(key) FROM "{table}"', "--format", "json").json["rows"] == [[key]]
+    assert ask("delete", table, key).code == 0
+    assert ask("get", table, key).code == 10
+
+
+def test_more_rows_than_fit_in_a_page_or_a_request(ask, tmp_path):
+    name = "rows.csv"
+    keys = [f"{'k' * 17_000}{number:04}" for number in range(1001)]
+    lines = "".join(f'{{"key": "{key}", "value": 1}}\n' for key in keys)
+    assert ask("import", "-", "--table", name, stdin=lines.encode()).code == 0
+    assert keys_of(ask("scan", name, "--prefix", keys[0][:-4], "--format", "json")) == keys
+    assert ask("export", name, "--output", tmp_path / name, "--format", "json").json["rows"] == len(keys)
+    assert ask("delete-all", name, "--yes", "--format", "json").json == {"deleted": len(keys)}
+    assert ask("import", tmp_path / name, "--table", name, "--format", "json").json["written"] == len(keys)
