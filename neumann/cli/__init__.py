@@ -13,5 +13,5 @@ verify_checksums.py  verify-checksums
 
 call.py              the options of every verb   output.py     tables, numbers and progress bars for people
 directories.py       --repo, --data-dir, ...     settings.py   the configuration file
-endpoint.py          requests to a node          extras.py     the message for a package that is not installed
+extras.py            the message for a package that is not installed
 """

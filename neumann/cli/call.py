@@ -25,7 +25,7 @@ from neumann.errors import BadInput, ConfigError
 if TYPE_CHECKING:  # loaded by the verbs that ask a node; wal-push runs for each segment and asks none
     import ssl
 
-    from neumann.cli.endpoint import Endpoint
+    from neumann.env.endpoint import Endpoint
     from neumann.env.tls import Tls
 
 DEFAULT_TIMEOUT_S = 60.0
@@ -60,7 +60,7 @@ class Call:
     @cached_property
     def node(self) -> Endpoint:
         """The node to ask: --admin, else the configured one, else the one at the default port here."""
-        from neumann.cli.endpoint import Endpoint
+        from neumann.env.endpoint import Endpoint
 
         url = self.admin
         if url is None:

@@ -21,8 +21,8 @@ import aiohttp
 import msgpack
 import pytest
 
-from neumann.cli.endpoint import Endpoint
 from neumann.config import LimitsConfig
+from neumann.env.endpoint import Endpoint
 from neumann.env.tokens import parse_tokens
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format import command, message, rpc, values

@@ -14,9 +14,9 @@ from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
 from neumann.cli.call import Call, verb
 from neumann.cli.directories import open_repository, repo_option
-from neumann.cli.endpoint import Endpoint
 from neumann.env import priority
 from neumann.env.clock import RealClock
+from neumann.env.endpoint import Endpoint
 from neumann.format.times import time_text
 
 _ROUTES = {

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import quote
 
 from neumann.cli.call import Call
-from neumann.cli.endpoint import Reply
+from neumann.env.endpoint import Reply
 from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.limits import COMMAND_BYTES_MAX
 from neumann.format.times import NS_PER_S
