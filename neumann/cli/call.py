@@ -147,13 +147,14 @@ class Call:
 
 
 def _read_token(path: str) -> str:
+    from neumann.env.tokens import parse_token
+
     try:
         with open(path, "rb") as file:
-            token = decode(file.read()).strip()
-        token.encode("ascii")
-        return token
+            text = decode(file.read())
     except (OSError, ValueError) as error:
         raise ConfigError(f"the token file {path} can't be read: {error}") from error
+    return parse_token(text, f"the token file {path}") if text.strip() else ""
 
 
 _NEGATIVE = re.compile(r"-\.?[0-9]")

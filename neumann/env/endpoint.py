@@ -1,8 +1,7 @@
-"""Requests of `neumann-admin` to a node's HTTP port. An error in an answer becomes an exception of errors.py
-again.
+"""A blocking client of a node's HTTP port. It raises an error response as its class of errors.py.
 
 Unavailable means that nothing was done: the request could not be sent, or the node refused it with 503. A
-request without an answer is OutcomeUnknown, unless it only reads.
+request without a response is OutcomeUnknown, unless it only reads.
 """
 
 from __future__ import annotations
@@ -41,6 +40,13 @@ class Reply(NamedTuple):
     headers: dict[str, str]
 
 
+def _target(path: str, params: Mapping[str, object]) -> str:
+    query = urlencode(
+        {name: json.dumps(one) if isinstance(one, bool) else one for name, one in params.items()}
+    )
+    return f"{path}?{query}" if query else path
+
+
 class Endpoint:
     """The HTTP port of a node. Each request but a GET tells the node `timeout_s`; this side waits a little
     longer."""
@@ -67,16 +73,7 @@ class Endpoint:
 
     def read(self, path: str, first: int, last: int) -> tuple[bytes, int]:
         """The bytes `first` to `last` of a file, fewer at its end, and the size of the file."""
-        asked = {"Range": f"bytes={first}-{last}", **self._credentials()}
-        connection = self._connect()
-        try:
-            connection.request("GET", path, headers=asked)
-            response = connection.getresponse()
-            data = response.read()
-        except (OSError, http.client.HTTPException) as error:
-            raise self._lost("GET", path, error) from error
-        finally:
-            connection.close()
+        response, data = self._exchange("GET", path, path, None, {"Range": f"bytes={first}-{last}"})
         if response.status != _PARTIAL:
             self._reply(response, data)  # raises the error that the node answers with
             raise NeumannError(f"{self.url} ignored the range of GET {path}")
@@ -97,41 +94,40 @@ class Endpoint:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Send one request. Raises the error that the node answers with."""
-        sent = {**(headers or {}), **self._credentials()}
-        if body is not None:
-            sent["Content-Type"] = "application/json"
-        asked = {n: json.dumps(v) if isinstance(v, bool) else v for n, v in (params or {}).items()}
-        if method != "GET":
-            asked["timeout_s"] = f"{self._timeout_s:g}"
-        target = path + (f"?{urlencode(asked)}" if asked else "")
+        sent = {**(headers or {}), **({"Content-Type": "application/json"} if body is not None else {})}
+        timeout = {"timeout_s": f"{self._timeout_s:g}"} if method != "GET" else {}
+        target = _target(path, {**(params or {}), **timeout})
+        return self._reply(*self._exchange(method, path, target, body, sent))
+
+    def _exchange(
+        self, method: str, path: str, target: str, body: bytes | None, headers: Mapping[str, str]
+    ) -> tuple[http.client.HTTPResponse, bytes]:
         connection = self._connect()
         try:
-            connection.request(method, target, body, sent)
+            connection.request(method, target, body, {**headers, **self._credentials()})
             response = connection.getresponse()
-            text = response.read()
+            return response, response.read()
         except (OSError, http.client.HTTPException) as error:
             raise self._lost(method, path, error) from error
         except KeyboardInterrupt:
             if method == "GET" or path in _READ_ONLY:
                 raise
-            shown = next((shown for begin, shown in _SHOWN.items() if path.startswith(begin)), path)
+            shown = next((shown for prefix, shown in _SHOWN.items() if path.startswith(prefix)), path)
             raise OutcomeUnknown(
                 f"interrupted: {self.url} has {method} {path}, and carries it out all the same",
                 remedy=f"see what became of it: curl {self.url}{shown}",
             ) from None
         finally:
             connection.close()
-        return self._reply(response, text)
 
     def _credentials(self) -> dict[str, str]:
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
     def events(self, path: str, params: Mapping[str, object]) -> Iterator[tuple[str, dict[str, Any]]]:
         """(kind, data) of each server-sent event, as they come. Raises the error that ends them."""
-        asked = urlencode({n: json.dumps(v) if isinstance(v, bool) else v for n, v in params.items()})
         connection = self._connect()
         try:
-            connection.request("GET", f"{path}?{asked}", headers=self._credentials())
+            connection.request("GET", _target(path, params), headers=self._credentials())
             response = connection.getresponse()
             if response.getheader("Content-Type") != "text/event-stream":
                 self._reply(response, response.read())

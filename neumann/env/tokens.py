@@ -40,6 +40,14 @@ def digest(token: str) -> str:
     return hashlib.sha256(token.encode(errors="replace")).hexdigest()
 
 
+def parse_token(text: str, path: str) -> str:
+    """The content of a file with one token. A ConfigError never quotes it."""
+    token = text.strip()
+    if not token or not token.isascii() or not token.isprintable() or " " in token:
+        raise ConfigError(f"{path} does not hold one word", remedy="write only the token into it")
+    return token
+
+
 def parse_tokens(text: str, path: str) -> dict[str, Token]:
     """The tokens of a file by digest. A ConfigError never quotes a line, which may hold a token."""
     tokens: dict[str, Token] = {}

@@ -20,7 +20,7 @@ from neumann.env.clock import RealClock
 from neumann.env.doors import Files
 from neumann.env.files import read_file
 from neumann.env.tls import Certificates, Tls, describe, is_encrypted, load_certificates
-from neumann.env.tokens import Token, digest, parse_tokens
+from neumann.env.tokens import Token, digest, parse_token, parse_tokens
 from neumann.errors import ConfigError, Forbidden, Unauthorized
 from neumann.format.times import NS_PER_S, time_text
 from neumann.node import counting
@@ -92,7 +92,10 @@ def load(files: Files, config: Config) -> Loaded:
     security = config.security
     tokens: dict[str, Token] = {}
     if security.token_file:
-        tokens[digest(_read_token(files, security.token_file))] = Token("token_file", "operate")
+        text = _read(files, "token_file", security.token_file)
+        tokens[digest(parse_token(text, f"security.token_file {security.token_file}"))] = Token(
+            "token_file", "operate"
+        )
     if security.tokens_file:
         tokens |= parse_tokens(_read(files, "tokens_file", security.tokens_file), security.tokens_file)
     requires_token = bool(security.token_file or security.tokens_file)
@@ -236,10 +239,3 @@ def _read(files: Files, key: str, path: str) -> str:
         return decode(read_file(files, path))
     except (OSError, ValueError) as error:
         raise ConfigError(f"security.{key} {path} can't be read: {error}") from error
-
-
-def _read_token(files: Files, path: str) -> str:
-    token = _read(files, "token_file", path).strip()
-    if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise ConfigError(f"security.token_file {path} does not hold one word", remedy="write a random token")
-    return token

@@ -71,3 +71,10 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
     contents = {path: path.read_bytes() for path in written if path.is_file()}
     assert server.data_dir / "raft/archived" in contents
     assert not [path for path, data in contents.items() if MARKER.encode() in data or key.encode() in data]
+
+
+def test_a_malformed_token_file_is_refused_without_quoting_it(admin, tmp_path):
+    """Bug: the whole output of token-create in the file gave a traceback with the token."""
+    (tmp_path / "token").write_text(f"token {MARKER}\nline app read\n")
+    ended = admin("tables", "--admin", "http://127.0.0.1:1", "--token-file", tmp_path / "token")
+    assert ended.code == 2 and MARKER not in ended.err
