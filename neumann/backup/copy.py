@@ -77,6 +77,9 @@ def copy(
     work = {name: partial(_copy_backup, source, target, one, clock) for name, one in missing.items()}
     work |= {name: partial(_copy_log, source, target, name) for name in _missing_log(source, target, listed)}
     work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
+    work |= {
+        name: partial(_copy_marker, source, target, name) for name in listed if names.parse_retired(name)
+    }
     moved: dict[str, int] = {}
     problems: list[NeumannError] = []
     for done, (name, transfer) in enumerate(work.items(), 1):
@@ -140,6 +143,14 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
 def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
     return push(source.files, path, target.folder(names.WAL), create=is_history).bytes
+
+
+def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    path = f"{names.WAL}/{name}"
+    if target.read(path) is not None or (data := source.read(path)) is None:
+        return None
+    target.write(path, data)
+    return len(data)
 
 
 def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data: bytes) -> int | None:

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ArchiveGap
 from neumann.format import names
+from neumann.format.ids import Timeline
 
 EXTENT = "extent"
 _REMEDY = "copy it there again from a node or another copy; `wal-list` says what can be restored without it"
@@ -20,6 +21,11 @@ _REMEDY = "copy it there again from a node or another copy; `wal-list` says what
 def note_log(repository: RepositoryFiles) -> None:
     """Remember the log that is there now."""
     repository.write_record(LOG, EXTENT, _extents(repository))
+
+
+def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
+    """Whether the repository is known to have had log of this timeline."""
+    return str(timeline) in repository.read_cache(LOG, EXTENT)
 
 
 def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:

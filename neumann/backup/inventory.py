@@ -6,7 +6,7 @@ I/O errors propagate, so a failed listing never looks like a repository without 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from neumann.backup.checks import Check, read_checks, verified
@@ -18,6 +18,7 @@ from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.recovery import timelines
 from neumann.recovery.catalog import Catalog
+from neumann.recovery.contradiction import contradiction
 from neumann.recovery.targets import parse_time
 
 FOREVER_NS = _NO_END = 1 << 64
@@ -30,6 +31,8 @@ class Inventory(NamedTuple):
     backups: list[Backup]
     checks: list[Check]
     facts: Facts
+    foreign: dict[str, WrongHistory]
+    """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
 
 
 def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None = None) -> Inventory:
@@ -55,17 +58,25 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
     known = {str(timeline): timeline for timeline, line in lines.items() if not line.ended}
     own = known.get(running) or (list(known.values()) or list(lines))[-1]
+    foreign = {
+        backup.id: error
+        for backup in backups
+        if backup.manifest is not None and (error := contradiction(catalog, backup.manifest)) is not None
+    }
     corrupt = [error for kind in (BEGUN, CONDEMNED) for error in repository.records(kind).corrupt.values()]
+    # A cluster whose timeline is retired must not expire the backups of the one that owns the repository.
+    retired = f"the running timeline {running} is retired" if running in map(str, catalog.retired) else ""
     return Inventory(
         backups,
         checks,
         Facts(
             lines,
             own,
-            _backup_facts(repository, backups, checks, own),
+            _backup_facts(repository, backups, checks, own, foreign),
             _segment_facts(files.list(directory)),
-            next((str(error) for error in corrupt), ""),
+            next((str(error) for error in corrupt), retired),
         ),
+        foreign,
     )
 
 
@@ -110,7 +121,7 @@ def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, Line]:
             newest.fork_index,
             newest.base_index,
             line.made_ns,
-            line.ended_ns is not None,
+            line.ended_ns is not None or timeline in catalog.retired,
             max([_last_ns(catalog, timeline), *times]),
         )
     return found
@@ -125,7 +136,11 @@ def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
 
 
 def _backup_facts(
-    repository: RepositoryFiles, backups: Sequence[Backup], checks: list[Check], own: Timeline
+    repository: RepositoryFiles,
+    backups: Sequence[Backup],
+    checks: list[Check],
+    own: Timeline,
+    foreign: Container[str],
 ) -> list[BackupFact]:
     pins, good = read_pins(repository), verified(checks)
     found = []
@@ -133,14 +148,15 @@ def _backup_facts(
         manifest, time_ns = backup.manifest, state_ns(backup)
         if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             time_ns = _latest_ns(backup, backups)
+        is_usable = backup.is_complete and backup.id not in foreign
         found.append(
             BackupFact(
                 name_of(repository, backup),
                 own if manifest is None else manifest.history.timeline,
                 backup.published.index,
                 time_ns,
-                backup.is_complete,
-                backup.is_complete and good.get(backup.id, False),
+                is_usable,
+                is_usable and good.get(backup.id, False),
                 pins.get(backup.id, 0),
                 not good.get(backup.id, True),
             )

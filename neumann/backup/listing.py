@@ -45,7 +45,7 @@ class BackupInfo(NamedTuple):
     time_ns       when the cluster was in this state; 0 if that is unknown
     rows          the row count, or None if the backup was copied in without its record
     complete      whether its manifest and all its table files are present
-    problem       why it is incomplete or failed its last check, or ""
+    problem       why it is incomplete, contradicts the log or failed its last check, or ""
     verified_ns   when its last check passed; None if that failed or there was none
     kept_because  why retention keeps it; "" if the next `expire` marks or deletes it
     """
@@ -135,6 +135,7 @@ def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
     last_checks = {check.backup: check for check in reversed(found.checks)}
     for backup, fact in zip(found.backups, found.facts.backups, strict=True):
         check, until_ns = last_checks.get(backup.id), fact.pinned_until_ns
+        foreign = error.message if (error := found.foreign.get(backup.id)) else ""
         yield BackupInfo(
             backup.id,
             backup.name,
@@ -144,7 +145,7 @@ def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
             backup.published.bytes,
             backup.rows,
             backup.is_complete,
-            backup.published.damage or (check.error if check is not None else ""),
+            backup.published.damage or foreign or (check.error if check is not None else ""),
             check.ended_ns if check is not None and fact.verified else None,
             Pin(backup.id, until_ns if until_ns < FOREVER_NS else None) if until_ns else None,
             plan.stays.get(fact.name, ""),

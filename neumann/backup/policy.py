@@ -62,7 +62,8 @@ class Keep(NamedTuple):
 class Line(NamedTuple):
     """A timeline. Its own log begins behind `base_index`. It has the parent's entries up to `fork_index`.
 
-    `made_ns` is when the restore made it, `last_time_ns` the time of its newest frame; 0 for none.
+    `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
+    its newest frame; 0 for none.
     """
 
     timeline: Timeline
@@ -178,8 +179,9 @@ def _rival(facts: Facts, since_ns: int) -> str:
             continue
         if line.last_time_ns > made_ns:
             return (
-                f"timeline {line.timeline} may be alive: it has not ended, and its log goes on after "
-                f"{time_text(made_ns, 0)}, when {facts.own} was made. Stop the one that you do not need"
+                f"timeline {line.timeline} may be alive: it has not ended, and its log continues after "
+                f"{time_text(made_ns, 0)}, when {facts.own} was created. If it is not needed: neumann-admin "
+                f"timeline-retire {line.timeline}"
             )
     return ""
 

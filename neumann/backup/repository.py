@@ -3,6 +3,7 @@
 It is a directory, `host:path` or `s3://bucket/prefix`, with these files:
 
     wal/                              the log: segments and histories, as `archive/` writes them
+      <timeline>.retired              see retire.py
     snapshots/<index>-<term>/         a backup. Its manifest is written last; without one it is no backup yet
       manifest  <digest>.table        on a file system, equal tables of several backups are hard links
     tables/<digest>.table             in an object store: the tables of all backups, each once
@@ -151,13 +152,20 @@ class RepositoryFiles:
         ]
 
     def find(self, wanted: str, listed: list[Backup] | None = None) -> Backup:
-        """The backup with this id or name; `latest` is the newest complete one. NotFound if there is none."""
+        """The backup with this id or name; `latest` is the newest complete one whose timeline is not retired.
+        Raises NotFound if there is none."""
         found = self.backups() if listed is None else listed
         for backup in found:
-            if wanted in (backup.id, backup.name) or (wanted == "latest" and backup.is_complete):
+            if wanted in (backup.id, backup.name) or (wanted == "latest" and self._may_be_latest(backup)):
                 return backup
         known = ", ".join(backup.id for backup in found[:5]) or "none"
         raise NotFound(f"{self.location} has no backup {wanted}", remedy=f"it has: {known}")
+
+    def _may_be_latest(self, backup: Backup) -> bool:
+        if backup.manifest is None or not backup.is_complete:
+            return False
+        marker = names.retired_name(backup.manifest.history.timeline)
+        return not self.files.exists(f"{self.location}/{names.WAL}/{marker}")
 
     def remove_backup(self, backup: Backup) -> None:
         """Remove a backup and its record, but not its tables in `tables/`. Repeat it after a crash."""

@@ -80,6 +80,7 @@ HEADINGS: dict[str, dict[str, str]] = {
         "backup-delete": "neumann-admin backup-delete before-upgrade --repo /mnt/backup",
         "backup-copy": "neumann-admin backup-copy offsite:/backups/neumann",
         "expire": "neumann-admin expire --confirm",
+        "timeline-retire": "neumann-admin timeline-retire 2-51d0 --repo /mnt/backup",
     },
     "Recovery": {
         "wal-replay": "neumann-admin wal-replay --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run",
@@ -120,6 +121,7 @@ _MODULES = {
     "backup-delete": "neumann.cli.backups.retention",
     "backup-copy": "neumann.cli.backups.retention",
     "expire": "neumann.cli.backups.retention",
+    "timeline-retire": "neumann.cli.backups.retention",
     "Recovery": "neumann.cli.recovery",
     "wal-replay": "neumann.cli.replay",
     "backup-restore": "neumann.cli.replay",

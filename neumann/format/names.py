@@ -106,6 +106,16 @@ def parse_history(name: str) -> Timeline | None:
     return Timeline(int(match[1]), int(match[2], 16)) if match else None
 
 
+def retired_name(timeline: Timeline) -> str:
+    """The name of the file that marks a timeline as retired, next to its history file."""
+    return f"{_timeline(timeline)}.retired"
+
+
+def parse_retired(name: str) -> Timeline | None:
+    """The timeline, or None for another name."""
+    return parse_history(f"{name.removesuffix('.retired')}.history") if name.endswith(".retired") else None
+
+
 def manifest_name(index: int, term: int) -> str:
     """`<index>-<term>.manifest`, a file in store/."""
     return f"{index}-{term}.manifest"

@@ -115,6 +115,7 @@ class Catalog:
         self.histories: dict[Timeline, History] = {}
         self.problems: list[Problem] = []
         self.unknown: list[str] = []
+        self.retired: set[Timeline] = set()
         self._disk = disk
         self._prefetcher = prefetcher or Prefetcher(disk)
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
@@ -228,6 +229,8 @@ class Catalog:
         path = f"{self.directory}/{name}"
         if (timeline := names.parse_history(name)) is not None:
             self._look_at_history(path, timeline)
+        elif (timeline := names.parse_retired(name)) is not None:
+            self.retired.add(timeline)
         elif names.parse_segment(name) is None and names.parse_part(name) is None:
             self.unknown.append(name)
 

@@ -41,6 +41,7 @@ from neumann.recovery.catalog import (
     describe_lost_log,
     restore_points,
 )
+from neumann.recovery.contradiction import contradiction
 from neumann.recovery.targets import LATEST, Target, TargetKind
 from neumann.recovery.timelines import Line, Position, Stretch
 from neumann.snapshot.publish import list_published
@@ -90,6 +91,8 @@ class RecoveryPath(NamedTuple):
     parts: tuple[LogPart, ...]
     cut: CutPoint
     seen: Seen
+    rejected: tuple[WrongHistory, ...] = ()
+    """The newer snapshots that the log contradicts."""
 
     @property
     def origin(self) -> tuple[Timeline, int]:
@@ -223,18 +226,31 @@ def _path_on(
     own = _on_line(snapshots, line)
     stop = _stop(catalog, line, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
-    if not usable:
-        raise _outside(catalog, snapshots, line, f"{target.text} is before the first snapshot")
-    snapshot = max(usable, key=lambda s: s.position)
+    snapshot, rejected = _newest_uncontradicted(catalog, usable)
+    if snapshot is None:
+        raise next(iter(rejected), None) or _outside(
+            catalog, snapshots, line, f"{target.text} is before the first snapshot"
+        )
     reach = follow_log(catalog, line, snapshot, stop, bodies=True)
     if not reach.complete:
         raise _refusal(catalog, snapshots, line, target, reach)
     history = line[reach.number].history
     last_frame = reach.last_frame or (_last_frame(catalog, reach.parts[-1]) if reach.parts else None)
     cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
-    return RecoveryPath(
-        target, snapshot, tuple(line), tuple(reach.parts), cut, _highest_seen(catalog, snapshots)
-    )
+    seen = _highest_seen(catalog, snapshots)
+    return RecoveryPath(target, snapshot, tuple(line), tuple(reach.parts), cut, seen, tuple(rejected))
+
+
+def _newest_uncontradicted(
+    catalog: Catalog, snapshots: Sequence[Snapshot]
+) -> tuple[Snapshot | None, list[WrongHistory]]:
+    """The newest snapshot that the log does not contradict, and an error for each newer one."""
+    rejected: list[WrongHistory] = []
+    for snapshot in sorted(snapshots, key=lambda one: one.position, reverse=True):
+        if (error := contradiction(catalog, snapshot.manifest)) is None:
+            return snapshot, rejected
+        rejected.append(error)
+    return None, rejected
 
 
 def _on_line(snapshots: Sequence[Snapshot], line: list[Stretch]) -> list[Snapshot]:
@@ -604,7 +620,7 @@ def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -
     line = timelines.stretches(history)
     found: list[tuple[Window, Position]] = []
     for snapshot in sorted(_on_line(snapshots, line), key=lambda s: s.position):
-        if found and snapshot.position <= found[-1][1]:
+        if (found and snapshot.position <= found[-1][1]) or contradiction(catalog, snapshot.manifest):
             continue
         reach = follow_log(catalog, line, snapshot, Stop(), bodies=False)
         window = Window(
@@ -621,12 +637,12 @@ def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
     """Why a restore to the end of this line would be refused, None if it would not. Reads headers only."""
     line = timelines.stretches(history)
-    own = _on_line(snapshots, line)
-    if not own:
-        return _outside(
+    newest, rejected = _newest_uncontradicted(catalog, _on_line(snapshots, line))
+    if newest is None:
+        return next(iter(rejected), None) or _outside(
             catalog, snapshots, line, f"there is no snapshot to begin timeline {history.timeline} with"
         )
-    reach = follow_log(catalog, line, max(own, key=lambda snapshot: snapshot.position), Stop(), bodies=False)
+    reach = follow_log(catalog, line, newest, Stop(), bodies=False)
     return None if reach.complete else _refusal(catalog, snapshots, line, LATEST, reach)
 
 

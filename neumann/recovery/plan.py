@@ -77,6 +77,8 @@ class Request:
     again: bool = False
     if_log_end: int | None = None
     jobs: int = 0
+    protect: str = ""
+    """`[backup] protect` of the node that is restored."""
 
     @property
     def root(self) -> str:
@@ -183,6 +185,12 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     path = path._replace(seen=path.seen | seen_on_disk(disk, Paths(request.data_dir)))
     if catalog.is_empty:
         notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path)
+    notes += [f"not used: {error.message}" for error in path.rejected]
+    if request.protect and request.protect == request.repo and not request.as_new_cluster:
+        notes.append(
+            f"this node will write to {request.protect}, as its `protect` key says. For a staging copy of a "
+            "cluster that keeps running, use --as-new-cluster and another repository"
+        )
     notes += _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
     if request.running and not request.timeline:
         notes += _notes_on_running(catalog, path)

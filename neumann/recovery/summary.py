@@ -98,14 +98,17 @@ def _line_facts(found: Survey, number: int) -> dict[str, Any]:
 
 
 def timeline_state(found: Survey, number: int) -> str:
-    """The state of `found.lines[number]`: "lives", "left", "may live" or "ended"."""
+    """The state of `found.lines[number]`: "lives", "left", "may live", "ended" or "retired"."""
     line = found.lines[number]
     if line.ended_ns is not None:
         return "ended"
+    if line.timeline in found.catalog.retired:
+        return "retired"
     if line.history == found.latest:
         return "lives"
     is_left = any(
         not has_writes(found.catalog, line.timeline, after_ns=later.made_ns)
         for later in found.lines[number + 1 :]
+        if later.timeline not in found.catalog.retired
     )
     return "left" if is_left else "may live"

@@ -1,23 +1,22 @@
-"""Timelines and their forks: which line of history a target is on.
+"""Timelines and their forks: decides which timeline a recovery target means.
 
-A restore begins a new timeline. The old one ends at the fork for the new one, whose own entries begin at a
-higher index. A line of history is one timeline with its ancestors, as a list of stretches from fork to fork.
-A position is (number of the stretch, index), and orders all states of the line. Indexes alone do that too,
-and times never go back along a line.
+A restore starts a new timeline, which shares its parent's entries up to the fork and numbers its own from a
+higher index. A `Line` is a timeline with its ancestors, or a list of stretches from fork to fork. A position
+is (number of the stretch, index). Indexes and times never decrease along a line.
 
-One rule says which line a target means (`line_of`). Every restore gives its timeline a number above all that
-it can see, so the highest timeline is the newest:
+Every restore numbers its timeline above all that it can see, so the highest timeline is the newest. `line_of`
+applies one rule:
 
-- `latest`, an index and a name mean the highest timeline that has not ended.
-- A time T means the highest timeline that was made by T and had not ended before it: the one that the cluster
-  was on at that time. What a later restore has undone can be reached in this way.
+- `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
+- A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
+  This reaches what a later restore has undone. A retired timeline counts only as the ancestor of another.
 
-Nobody can decide between two timelines that both took writes of clients at the same time, such as those of a
-cluster and of a copy that somebody started for a look. Then the restore refuses, and a person chooses. Only a
-cluster that runs always means its own timeline, or an ancestor of it.
+If clients wrote to two timelines concurrently, as on a cluster and its staging copy, the target is ambiguous
+and the operator has to choose one or retire the other. A running cluster always means its own timeline or an
+ancestor.
 
-The time of an entry is its leader's, and the time of a timeline is that of its restore. A timeline is never
-older than the log that its restore saw. Only entries of clients count, not markers.
+An entry has the time of its leader, and a timeline the time of its restore, which is never before the log
+that the restore saw. Only client entries count as writes; markers do not.
 """
 
 from __future__ import annotations
@@ -126,6 +125,11 @@ def line_of(catalog: Catalog, target: Target, running: str = "") -> Line:
     own = [line.history for line in lines if str(line.timeline) == running and line.ended_ns is None]
     if own:
         lines = [line for line in lines if own[0].descends_from(line.history)]
+    else:
+        kept = [line.history for line in lines if line.timeline not in catalog.retired]
+        if target.kind is TargetKind.TIME:
+            kept += [line.history for line in lines if any(one.descends_from(line.history) for one in kept)]
+        lines = [line for line in lines if line.history in kept] or lines
     if target.kind is TargetKind.TIME:
         until_ns = target.time_ns - target.exclusive
         found = [
@@ -149,6 +153,18 @@ def line_of(catalog: Catalog, target: Target, running: str = "") -> Line:
     return chosen
 
 
+def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
+    """The timelines that keep `latest` from meaning this one: newer ones, and older ones that clients wrote
+    to after it was created."""
+    lines = [line for line in lines_in(catalog) if line.timeline not in catalog.retired]
+    own = next((line for line in lines if line.timeline == timeline), None)
+    if own is None:
+        return []
+    older, newer = lines[: lines.index(own)], lines[lines.index(own) + 1 :]
+    found = _rivals(catalog, older, own, _FOREVER_NS) + [line for line in newer if line.ended_ns is None]
+    return [line.timeline for line in found]
+
+
 def left_out_since(catalog: Catalog, latest: History, line: Line) -> int | None:
     """The time from which on `latest` lacks what clients wrote on this line. None if it lacks nothing."""
     if line.history == latest:
@@ -167,6 +183,7 @@ def _rivals(catalog: Catalog, lines: Iterable[Line], chosen: Line, until_ns: int
         for line in lines
         if line != chosen
         and line.ended_ns is None
+        and line.timeline not in catalog.retired
         and has_writes(catalog, line.timeline, after_ns=chosen.made_ns, until_ns=until_ns)
     ]
 
@@ -186,7 +203,9 @@ def _choice(catalog: Catalog, what: str, lines: list[Line], after_ns: int, until
         for last in [last_ns.get(line.timeline, 0)]
     ]
     choices = "; ".join(f"--timeline {line.timeline}" for line in lines)
-    return WrongHistory(f"{what}: {'; '.join(told)}", remedy=f"choose one: {choices}")
+    return WrongHistory(
+        f"{what}: {'; '.join(told)}", remedy=f"choose one: {choices}; or run timeline-retire for the others"
+    )
 
 
 def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:

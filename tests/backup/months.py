@@ -48,7 +48,7 @@ class Months:
 
     def verify(self, repository: RepositoryFiles, later_ns: int = 0) -> None:
         """Say that the newest backup is good."""
-        backup = repository.backups()[0]
+        backup = repository.find("latest")
         time_ns, timeline = inventory.state_ns(backup), str(self.cluster.manifest.history.timeline)
         write_check(
             repository,

@@ -116,6 +116,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "wal-replay": [*restore, "--data-dir", scratch / "r"],
         "wal-search": ["--wal-dir", server.archive, "--table", "t"],
         "wal-verify": ["--wal-dir", server.archive],
+        "timeline-retire": ["1-", "--undo", "--repo", scratch / "repo"],
         "token-create": ["nightly", "backup"],
         "watch": ["t", "--since", "1", "--limit", "1"],
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -120,7 +121,7 @@ def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster
             told = f"{own(line)}, made 2023-11-14T{made}.000000000Z, {rows} rows since"
             assert told in refused.value.message
         choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
-        assert set(refused.value.remedy.removeprefix("choose one: ").split("; ")) == choices
+        assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
     found = survey(DISK, Source(production.archive, ""))
     assert found.latest is None and [error.exit_code for error in found.unreachable] == [6]
     assert recover(LATEST, production, f"{tmp_path}/r", timeline=own(production)) == production.rows

@@ -1,4 +1,4 @@
-"""Commands on the contents of a repository: backup-list, expire, backup-pin, backup-delete, backup-copy."""
+"""Commands that list, expire, pin, delete and copy backups, and retire timelines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from neumann.backup import listing, manage
+from neumann.backup import listing, manage, retire
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.policy import Keep
@@ -163,6 +163,26 @@ def backup_delete(call: Call, wanted: str, force: bool, repo: str | None) -> Non
             repository, wanted, time.time_ns(), force=force, running=running_timeline(call)
         )
     call.show(deleted._asdict(), lambda: ", although ".join([f"deleted {deleted.id}", *deleted.overridden]))
+
+
+@verb("timeline-retire")
+@click.argument("wanted", metavar="TIMELINE...", nargs=-1, required=True)
+@click.option("--undo", is_flag=True, help="Reinstate a retired timeline.")
+@repo_option
+def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str | None) -> None:
+    """Retire a timeline that a second cluster, such as a staging copy, has written to the repository.
+
+    Restores ignore it unless --timeline names it, and retention works again. Its backups and log expire by
+    age. backup-list shows the timelines.
+    """
+    running, now_ns = running_timeline(call), time.time_ns()
+    with open_repository(call, repo) as there:
+        done = [
+            retire.reinstate(there, one) if undo else retire.retire(there, one, now_ns, running)
+            for one in wanted
+        ]
+    body = {"timelines": [str(timeline) for timeline in done], "retired": not undo}
+    call.show(body, lambda: f"{'reinstated' if undo else 'retired'} timeline {', '.join(map(str, done))}")
 
 
 @verb("backup-copy")
