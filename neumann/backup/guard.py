@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from shlex import quote
+from typing import Protocol
 
+from neumann.backup.create import check_owner
 from neumann.backup.extent import had_log
+from neumann.backup.known_log import open_log
 from neumann.backup.repository import RepositoryFiles
 from neumann.errors import RefusedByState, WrongHistory
 from neumann.format import history as history_format
@@ -24,31 +26,47 @@ def lost_history(location: str, timeline: Timeline) -> RefusedByState:
     )
 
 
-def check_history(repository: RepositoryFiles, catalog: Catalog, manifest: Manifest, protect: str) -> None:
-    """Refuse a directory that should have the timeline's history file and does not. Writing to an empty mount
-    point would fill the wrong disk and hide the loss. `protect` is the cluster's `[backup] protect`."""
-    history, archiving = manifest.history, manifest.archiving
-    path = f"{repository.location}/{names.WAL}/{names.history_name(history.timeline)}"
-    if repository.is_store or repository.files.exists(path):
-        return
-    has_archived = archiving.on and (archiving.through > history.base.index or not catalog.histories)
-    if (
-        (protect == repository.location and has_archived)
-        or catalog.segments(history.timeline)
-        or had_log(repository, history.timeline)
-    ):
-        raise lost_history(repository.location, history.timeline)
+class Writer(Protocol):
+    """The cluster that wants to store a backup."""
+
+    def has_log_point(self, point: LogPoint) -> bool | None:
+        """Whether the cluster's log has a frame that ends at this point. None if it cannot tell."""
+
+    def flush_archive(self) -> bool:
+        """Wait until the log is archived up to now. False if the cluster does not archive its log."""
 
 
-def write_history(repository: RepositoryFiles, manifest: Manifest) -> None:
-    """Let archiving resume in a repository that has lost its history file."""
-    name, data = names.history_name(manifest.history.timeline), history_format.encode(manifest.history)
-    repository.write(f"{names.WAL}/{name}", data)
-
-
-def check_prefix(
-    catalog: Catalog, manifest: Manifest, has_log_point: Callable[[LogPoint], bool | None]
+def admit(
+    repository: RepositoryFiles, manifest: Manifest, writer: Writer, *, protect: str, init: bool = False
 ) -> None:
+    """Run all checks for the backup with this manifest. `protect` is the cluster's `[backup] protect`.
+
+    `init` writes the history file instead of requiring it, so that archiving can resume.
+    """
+    catalog, history = open_log(repository), manifest.history
+    for other in catalog.cluster_ids() - {history.cluster_id}:
+        raise WrongHistory(
+            f"{repository.location} has the log of cluster {other.hex()}, not of {history.cluster_id.hex()}",
+            remedy="give each cluster its own repository",
+        )
+    _check_prefix(catalog, manifest, writer)
+    backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
+    if init:
+        check_owner(repository, manifest)
+        repository.write(path, history_format.encode(history))
+    elif backend.capabilities.directories and not backend.exists(path):
+        # Writing to an empty mount point would fill the wrong disk and hide the loss.
+        is_archive = protect == repository.location and manifest.archiving.on
+        if is_archive and manifest.archiving.through <= history.base.index:
+            writer.flush_archive()  # archiving has only just started, and its first upload may be pending
+        is_expected = (
+            is_archive or catalog.segments(history.timeline) or had_log(repository, history.timeline)
+        )
+        if is_expected and not backend.exists(path):
+            raise lost_history(repository.location, history.timeline)
+
+
+def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
     """Raise WrongHistory unless the repository's log on this timeline is a prefix of the cluster's own.
 
     A log point has a checksum of all entries up to it, so comparing the last one is enough. If the cluster
@@ -56,7 +74,7 @@ def check_prefix(
     """
     timeline = manifest.history.timeline
     ends = [catalog.scan(last, bodies=False).last for last in catalog.segments(timeline)[-1:]]
-    if contradiction(catalog, manifest) or any(has_log_point(end) is False for end in ends):
+    if contradiction(catalog, manifest) or any(writer.has_log_point(end) is False for end in ends):
         raise WrongHistory(
             f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "
             "cluster's log, so two copies of one cluster use that repository",

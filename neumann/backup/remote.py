@@ -7,6 +7,8 @@ from typing import Any
 
 from neumann.backup.take import RowCount
 from neumann.env.clock import RealClock, sleep
+from neumann.errors import BadInput, Forbidden, NotFound
+from neumann.format.ids import LogPoint
 from neumann.format.times import NS_PER_S
 from neumann.snapshot.transfer import CHUNK_BYTES_MAX
 
@@ -36,6 +38,13 @@ class RemoteCluster:
 
     def info(self) -> Mapping[str, object]:
         return self._run("cluster_info", {})
+
+    def has_log_point(self, point: LogPoint) -> bool | None:
+        try:
+            found: bool | None = self._run("log_point", {"id": "-".join(map(str, point))})["found"]
+        except (NotFound, BadInput, Forbidden):  # how earlier releases reject an unknown operation
+            return None
+        return found
 
     def flush_archive(self) -> bool:
         if not self._run("status", {})["archive"]["on"]:

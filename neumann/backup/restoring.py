@@ -33,9 +33,12 @@ def prepare(
     A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
     running `cluster` must reach all that the cluster has archived.
     """
+    asked = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
     plan = plan_restore(env, request)
     try:
+        if request.target != asked and plan.path.rejected:  # the log has other rows at that backup's index
+            raise plan.path.rejected[0]
         if dry_run:
             check_place(env, plan)
         if request.target.kind is TargetKind.LATEST and not request.timeline:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
 
-from neumann.backup import create
+from neumann.backup import create, guard
 from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
@@ -18,6 +18,7 @@ from neumann.config import Config, hide
 from neumann.env.doors import Clock, Openable
 from neumann.env.files import read_file
 from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
@@ -34,7 +35,7 @@ class RowCount(NamedTuple):
     node_id: str
 
 
-class Cluster(Protocol):
+class Cluster(guard.Writer, Protocol):
     """What a backup needs from a running cluster. Every method blocks."""
 
     def snapshot(self) -> str:
@@ -48,9 +49,6 @@ class Cluster(Protocol):
 
     def info(self) -> Mapping[str, object]:
         """The response of `GET /admin/cluster`."""
-
-    def flush_archive(self) -> bool:
-        """Wait until the log is archived up to now. False if the cluster does not archive its log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,21 +78,26 @@ def take_backup(
     clock: Clock,
     *,
     name: str = "",
+    init: bool = False,
     config: Config | None = None,
     progress: Progress | None = None,
 ) -> BackupResult:
     """Back up the cluster's current state while writes continue. `progress` counts bytes.
 
     Raises WrongHistory if the repository belongs to another cluster, Unavailable without a quorum, and
-    ArchiveGap if the repository has a log that ends before the backup.
+    ArchiveGap if the repository has a log that ends before the backup. See guard.py for the other refusals;
+    `init` overrides the one for a lost history file, and writes that file.
     """
     started_ns = clock.monotonic_ns()
     _check_name(repository, name)
     snapshot_id = _snapshot(repository, cluster)
     files = cluster.files(snapshot_id)
     source = create.Source(read_file(files, names.MANIFEST), files)
+    info, manifest = cluster.info(), manifest_format.decode(source.manifest, "the manifest of the node")
+    protect = str(info.get("protect", config.backup.protect if config is not None else ""))
+    guard.admit(repository, manifest, cluster, protect=protect, init=init)
     copied = create.create(repository, source, clock.wall_ns(), progress)
-    manifest, count = copied.manifest, cluster.count(snapshot_id)
+    count = cluster.count(snapshot_id)
     record = {
         "name": name,
         "cluster_id": manifest.history.cluster_id.hex(),
@@ -104,7 +107,7 @@ def take_backup(
         "created_ns": clock.wall_ns(),
     }
     repository.write_record(BACKUP, snapshot_id, record)
-    _describe_cluster(repository, cluster.info(), config)
+    _describe_cluster(repository, info, config)
     archived = _flush_archive(cluster, manifest)
     has_log = archived and _check_log_reaches(repository, manifest)
     note_log(repository)

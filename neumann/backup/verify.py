@@ -35,6 +35,7 @@ from neumann.errors import (
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
+from neumann.recovery.contradiction import contradiction
 from neumann.recovery.coverage import NO_CLUSTER, ClusterView, recoverable
 from neumann.recovery.path import Survey, survey
 from neumann.recovery.replay import ContentSummary
@@ -173,6 +174,9 @@ def _check_files(
     if scope.backups:
         catalog = report.log.catalog if report.log is not None else None
         report.problems += integrity.check_owner_of_records(repository, report.backups, catalog)
+        for manifest in (one.manifest for one in report.backups if one.manifest is not None):
+            if catalog is not None and (error := contradiction(catalog, manifest)) is not None:
+                report.problems.append(error)
     return report
 
 

@@ -127,6 +127,7 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
         again=given["again"],
         if_log_end=given["if_log_end"],
         jobs=given["jobs"] or 0,
+        protect=place_name(place.config.backup.protect),
     )
 
 

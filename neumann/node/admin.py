@@ -14,12 +14,14 @@ A handler's docstring is the summary in the reference, and its name is the OpenA
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
+from neumann.format.ids import LogPoint
 from neumann.node import operations, published, status
 from neumann.node.counting import SnapshotCounts
 from neumann.node.forwarding import LEADER_WAIT_S, LeaderCalls
@@ -384,6 +386,18 @@ async def post_restore_point(replica: Replica, inputs: Inputs) -> Result:
 
 
 # --- the archive ---------------------------------------------------------------------------------
+
+
+@operation("log_point", "backup", "GET /admin/log/points/{id}", _ID)
+async def get_log_point(admin: Admin, inputs: Inputs) -> Result:
+    """`found`: whether this node's log has a frame that ends at `INDEX-TERM-CHAIN`, or null if the index is
+    outside its committed log. A backup uses it to detect a second writer."""
+    if not re.fullmatch(r"[0-9]{1,20}(-[0-9]{1,20}){2}", inputs["id"]):
+        raise BadInput(f"invalid log point {inputs['id']!r:.80}", remedy="use INDEX-TERM-CHAIN")
+    replica, point = admin.host.running_replica(), LogPoint(*map(int, inputs["id"].split("-")))
+    last = min(replica.raft.commit_index, replica.raft.durable_index)
+    is_known = replica.wal.base.index <= point.index <= last
+    return {"found": replica.wal.end_at(point.index) == point if is_known else None}
 
 
 @operation("archive_status", "metrics", "GET /admin/archive")

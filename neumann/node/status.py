@@ -39,6 +39,7 @@ def cluster_info(replica: Replica, rows: int) -> dict[str, Any]:
         "timeline": str(history.timeline),
         "node_id": replica.identity.node_id,
         "storage_id": replica.identity.storage_id.hex(),
+        "protect": replica.config.backup.protect,
         "leader": replica.raft.leader,
         "term": replica.raft.term,
         "history": [

@@ -6,13 +6,14 @@ from __future__ import annotations
 import asyncio
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from neumann import Repository
 from neumann.backup import guard, retire
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
-from neumann.backup.known_log import open_log
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.env.disk import RealDisk
@@ -88,6 +89,16 @@ def test_a_backup_that_the_log_contradicts_is_not_restored_or_counted(twins, own
     assert restored_rows(production) == production.cluster.rows
 
 
+def test_a_contradicted_backup_is_refused_as_a_target(twins):
+    production, clone = twins
+    write(clone, 2, 2)
+    foreign = clone.cluster.snapshot(backup=f"{production.path}/snapshots").snapshot_id
+    write(production, 3, 5)
+    production.cluster.seal()
+    with pytest.raises(WrongHistory):
+        Repository(production.path).restore(production.root / "restored", until_name=foreign)
+
+
 def test_a_restore_with_only_a_contradicted_backup_is_refused(twins):
     production, clone = twins
     shutil.rmtree(production.path / "snapshots")
@@ -108,9 +119,8 @@ def test_a_writer_proves_that_the_archived_log_is_a_prefix_of_its_own(twins):
 
     def check():
         log = clone.cluster.log
-        guard.check_prefix(
-            open_log(production.repository()), manifest, lambda end: log.end_at(end.index) == end
-        )
+        writer = SimpleNamespace(has_log_point=lambda end: log.end_at(end.index) == end)
+        guard.admit(production.repository(), manifest, writer, protect="")
 
     check()
     write(production, 2, 2)  # earlier and shorter, so the backup alone shows no contradiction

@@ -177,6 +177,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/status", None, 200),
     ("GET", "/admin/stats", None, 200),
     ("GET", "/admin/archive", None, 200),
+    ("GET", "/admin/log/points/1-1-1", None, 200),
     ("GET", "/admin/backups", None, 200),
     ("GET", "/admin/verify", None, 200),
     ("POST", "/admin/verify", {}, 202),

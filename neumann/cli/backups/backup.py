@@ -23,6 +23,7 @@ _ROUTES = {
     "snapshot": "POST /admin/snapshot",
     "snapshot_content": "GET /admin/snapshots/{id}/content",
     "cluster_info": "GET /admin/cluster",
+    "log_point": "GET /admin/log/points/{id}",
     "status": "GET /admin/status",
     "archive_flush": "POST /admin/archive/flush",
 }
@@ -30,15 +31,16 @@ _ROUTES = {
 
 @verb("backup-create")
 @click.option("--name", default="", metavar="N", help="A name for this backup, in addition to its id.")
+@click.option("--init", is_flag=True, help="Start again in a directory that has lost its history file.")
 @repo_option
-def backup_create(call: Call, name: str, repo: str | None) -> None:
+def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
     """Back up the running cluster to a repository while writes continue.
 
     It runs on any machine that can reach a node. It copies only the table files that the repository lacks,
     reads them back, and waits until the log is archived up to the backup, if the cluster archives its log.
 
-    Exits 4 if the repository has a log that ends before the backup, 6 if it belongs to another cluster, and 8
-    without a quorum.
+    Exits 4 if the repository has a log that ends before the backup, 6 if it belongs to another cluster or
+    to a copy of this one, 8 without a quorum, and 9 if it has lost its history file.
     """
     priority.be_idle()
     with (
@@ -46,7 +48,9 @@ def backup_create(call: Call, name: str, repo: str | None) -> None:
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
         cluster = RemoteCluster(partial(_over_http, call.node))
-        done = take_backup(repository, cluster, RealClock(), name=name, config=call.config, progress=progress)
+        done = take_backup(
+            repository, cluster, RealClock(), name=name, init=init, config=call.config, progress=progress
+        )
     if done.archived and not done.has_log:
         call.note(f"{repository.location} has no log: only its backups can be restored, no time between them")
     call.show({**asdict(done), "time": time_text(done.time_ns)}, lambda: _text(done))
