@@ -4,10 +4,10 @@
     event: put
     data: {"key": "berlin", "value": {"country": "DE"}, "revision": 4711, "time": "..."}
 
-`event` is put or delete; a delete has no value. `id` is what `since` or Last-Event-ID takes to go on. Changes
-of one batch share a revision, and only the last of them has the id. An error ends the stream: `event: error`,
-with the same object as in other answers. Every 15 s without a change there is a newer `id`. So both sides
-notice a broken connection, and a client of a quiet table can go on while others are busy.
+`event` is put or delete; a delete has no value. To resume, send `id` as `since` or Last-Event-ID. The changes
+of one batch share a revision, and only the last has the id. An error ends the stream with `event: error` and
+the usual error object. After 15 s without a change, a heartbeat carries a newer `id`, so both sides notice a
+broken connection and the watcher of a quiet table can still resume while other tables are busy.
 """
 
 from __future__ import annotations
@@ -26,28 +26,35 @@ from neumann.node.node import Node
 from neumann.replica.changes import Change
 from neumann.server.request import GeneralRequest
 
+_HEADERS = {
+    "Content-Type": "text/event-stream",
+    "Cache-Control": "no-store, no-transform",  # a proxy that compresses the stream would buffer it
+    "X-Accel-Buffering": "no",  # nginx buffers responses by default
+}
 _ALIVE_S = 15.0
 _WRITE_S = 30.0
-"""A client that reads nothing for so long is cut off."""
+"""A client that reads nothing for so long is disconnected."""
 _PART_BYTES = 64 * 1024
-"""How much is turned into text at once: so much a slow client costs, and no more."""
+"""Events are encoded in parts of this size, which bounds the memory that a slow client takes."""
 _SHARED_MAX, _SHARED_BYTES_MAX = 2048, 2048
-"""The text of so many recent changes of this size is kept, because all streams of a table need the same."""
+"""The number and size of recent events whose text is cached, because all streams of a table need the same."""
 
 
 async def stream_changes(
     node: Node, request: GeneralRequest, table: str, prefix: str, since: int | None
 ) -> web.StreamResponse:
-    """Answer with events until the client goes away. An error before the first one is an ordinary answer."""
+    """Stream events until the client disconnects. An error before the first one is an ordinary response."""
     last = request.headers.get("Last-Event-ID", "")
     if last:
         if not (last.isascii() and last.isdecimal() and len(last) < 20):
-            raise BadInput(f"Last-Event-ID {last!r:.40} is no id of an event")
+            raise BadInput(f"Last-Event-ID {last!r:.40} is not an event id")
         since = int(last)
     with node.watching.streams.take():
         changes, through = await node.watching.read(table, prefix, since, 0.0)
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        response = web.StreamResponse(headers=_HEADERS)
         await request.begin(response)
+        if request.method == "HEAD":
+            return response
         try:
             if changes:
                 await _write(response, f"id: {since}\n\n")

@@ -18,6 +18,7 @@ format/values.py describes values that JSON does not have.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -46,8 +47,11 @@ _CONDITIONS = (
     Header("If-Match", 'write only over this revision: "17", an ETag'),
     Header("If-None-Match", "only *: write only where there is no row"),
 )
-_LAST_EVENT = Header("Last-Event-ID", "with watch: go on behind this event, as browsers do")
+_LAST_EVENT = Header("Last-Event-ID", "with watch: resume after this event, as browsers do")
 _KNOWN = Header("If-None-Match", "the ETag that you have: 304 without a body if the row is still that one")
+_ETAG = re.compile(r'(?:W/(?="))?"?([0-9]{1,19})(?:-(?:gzip|deflate|br|zstd))?"?')
+"""A proxy that compresses a response marks its ETag as weak (nginx) or adds a suffix (Apache, Caddy). It
+still names one revision."""
 _Condition = tuple[Any, ...] | None
 _Op = tuple[int, str, str, _Condition, bytes | None]
 
@@ -101,18 +105,18 @@ class KvRoutes:
 
     @route("GET", _ROW, "read", query=[_STALE], headers=[_KNOWN], answers=VALUE, statuses=[200, 304])
     async def get_row(self, request: Request, inputs: Inputs) -> Answer:
-        """The value of a row; 404 if there is no such row."""
+        """The value of a row; 404 if the row does not exist."""
         table, key = inputs["table"], inputs["key"]
         row = await self._node.get(table, key, stale=inputs["stale"])
         if row is None:
             raise NotFound(f"there is no row {table}/{key}")
         packed, revision, time_ns = row
-        assert packed is not None, "a deleted row is no row"
+        assert packed is not None, "get never returns a tombstone"
         headers = self._index_header(revision)
         headers["ETag"] = f'"{revision}"'
         headers["X-Neumann-Time"] = time_text(time_ns)
         known = request.headers.get("If-None-Match")
-        if known and {tag.strip().removeprefix("W/") for tag in known.split(",")} & {headers["ETag"], "*"}:
+        if known and (known.strip() == "*" or revision in map(_revision_of, known.split(","))):
             return Answer(status=304, headers=headers)
         return answer(values.to_json(packed), headers=headers)
 
@@ -166,7 +170,7 @@ class KvRoutes:
         items_max=lambda limits: 2 * limits.value_bytes_max,
     )  # an item takes at least half a byte
     async def put_row(self, request: Request, inputs: Inputs) -> Answer:
-        """Write a row. It is deleted after `expires_in` seconds, unless it is written again before."""
+        """Write a row. It is deleted after `expires_in` seconds, unless it is rewritten first."""
         packed = values.from_json(inputs["value"])
         table, key = inputs["table"], inputs["key"]
         wanted, expires_in = _condition_of(request), inputs["expires_in"]
@@ -250,10 +254,14 @@ def _condition_of(request: Request) -> _Condition:
         return (command.ABSENT,)
     if match is None:
         return None
-    revision = match.strip().removeprefix('"').removesuffix('"')
-    if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
-        raise BadInput(f"If-Match: {match!r:.40} is no revision", remedy='send the ETag back: If-Match: "17"')
-    return (command.REVISION, int(revision))
+    if (revision := _revision_of(match)) is None:
+        raise BadInput(f"If-Match: {match!r:.40} is not a revision", remedy='send the ETag: If-Match: "17"')
+    return (command.REVISION, revision)
+
+
+def _revision_of(etag: str) -> int | None:
+    found = _ETAG.fullmatch(etag.strip())
+    return int(found[1]) if found else None
 
 
 def _header(request: Request, name: str) -> str | None:
@@ -283,7 +291,7 @@ def _batch_op(position: int, op: Any) -> _Op:
 
 
 def _record(row: dict[str, Any]) -> _Op:
-    """What lets the row of a put expire."""
+    """The expiry record of a put."""
     return command.expiry_record(row["table"], row["key"], _EXPIRES.check(row["expires_in"]))
 
 
@@ -299,7 +307,9 @@ def _row_condition(position: int, row: dict[str, Any]) -> _Condition:
     if not given:
         return None
     if len(given) > 1:
-        raise BadInput(f"op {position} has {given[0]} and {given[1]}", remedy="one condition a row")
+        raise BadInput(
+            f"op {position} has {given[0]} and {given[1]}", remedy="use one condition per operation"
+        )
     if given[0] == "if_absent":
         return (command.ABSENT,)
     if given[0] == "if_revision":

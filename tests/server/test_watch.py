@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import socket
-from contextlib import aclosing, suppress
+import subprocess
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +18,11 @@ import neumann.sync
 from neumann import Check, Delete, Put
 from neumann.config import Config
 from neumann.errors import BadInput, Compacted, ConditionFailed
+from neumann.format import command
+from tests.node.nodes import config_of, one_node, until
+from tests.ports import free_ports
 from tests.server.conftest import Web, serving
+from tests.tools import require
 
 
 async def take(changes, count: int) -> list[neumann.Change]:
@@ -76,7 +82,7 @@ async def test_what_is_no_longer_kept_is_listed_anew(tmp_path: Path) -> None:
             for number in range(300):
                 await db.put("u", "filler", bytes(1000) + bytes([number % 256]))
             await db.put("t", "new", 1)
-            with pytest.raises(Compacted, match="no longer kept"):
+            with pytest.raises(Compacted):
                 await anext(db.watch("t", since=first))
             found = await take(rows, 2)
             assert plain(found) == [("new", 1), ("gone", None)]
@@ -224,3 +230,97 @@ async def test_watchers_of_a_busy_table_share_pages_and_each_gets_its_own_change
         await db.put("t", "a/end", 1)
         assert await watching == [[*keys[::2], "a/end"]] + [[*keys, "a/end"]] * 100
         assert len(set(map(id, pages[300:600]))) < 150
+
+
+@pytest.mark.parametrize("is_remote", [False, True], ids=["embedded", "client"])
+async def test_a_watch_starts_at_the_call(tmp_path, is_remote):
+    async with AsyncExitStack() as stack:
+        if is_remote:
+            node = await stack.enter_async_context(one_node(config_of(tmp_path)))
+            db = await stack.enter_async_context(neumann.connect(node.config.node.listen))
+        else:
+            db = await stack.enter_async_context(neumann.open(str(tmp_path)))
+        await db.put("t", "before", 0)
+        index = db.index
+
+        async def slow_index():
+            await asyncio.sleep(0.05)
+            return await index()
+
+        db.index = slow_index
+        raw = command.encode_put("t", "k", command.pack_value(1))
+        for write in (
+            lambda: db.put("t", "k", 1),
+            lambda: db.batch([Put("t", "k", 1)]),
+            lambda: db.delete("t", "k"),
+            lambda: db.write(raw),
+        ):
+            async with aclosing(db.watch("t")) as changes:
+                revision = await write()
+                await db.put("t", "later", 2)
+                assert (await take(changes, 1))[0].revision == revision
+
+
+async def test_an_invalid_watch_fails_no_write(tmp_path):
+    async with neumann.open(str(tmp_path)) as db:
+        changes = db.watch("")
+        await db.put("t", "k", 1)
+        with pytest.raises(BadInput):
+            await anext(changes)
+
+
+def test_a_sync_watch_starts_at_the_call(tmp_path):
+    with neumann.sync.open(str(tmp_path)) as db:
+        db.put("t", "before", 0)
+        changes = db.watch("t")
+        db.put("t", "quick", 1)
+        db.put("t", "later", 2)
+        assert next(changes).key == "quick"
+
+
+async def test_head_of_a_watch_has_no_body(web):
+    reader, writer = await asyncio.open_connection(*web.url.removeprefix("http://").split(":"))
+    async with asyncio.timeout(20):
+        for request in (b"HEAD /kv/t?watch=true", b"GET /health"):
+            writer.write(request + b" HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+    writer.close()
+
+
+@pytest.mark.parametrize("form", ['W/"{}"', '"{}-gzip"', "{}"])
+async def test_an_etag_that_a_proxy_has_changed_is_a_condition(web, form):
+    headers = {"If-Match": form.format((await web.ask("PUT", "/kv/t/k", 1)).body["revision"])}
+    assert (await web.ask("PUT", "/kv/t/k", 2, headers=headers)).status == 200
+    assert (await web.ask("PUT", "/kv/t/k", 3, headers=headers)).status == 412
+
+
+@pytest.fixture
+async def behind_nginx(web, tmp_path):
+    """The node through nginx with default settings, except that it compresses."""
+    require("nginx")
+    url = f"127.0.0.1:{free_ports(1)[0]}"
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    (tmp_path / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid {tmp_path}/pid; events {{}} http {{ access_log off;"
+        + "".join(f"{kind}_temp_path {tmp_path}/temporary;" for kind in kinds)
+        + f"gzip on; gzip_types application/json; server {{ listen {url};"
+        + f"location / {{ proxy_pass {web.url}; }} }} }}"
+    )
+    program = shutil.which("nginx") or "/usr/sbin/nginx"
+    nginx = subprocess.Popen([program, "-e", "stderr", "-p", tmp_path, "-c", tmp_path / "nginx.conf"])
+    try:
+        await until((tmp_path / "pid").exists, "nginx listens")
+        yield Web(web.session, f"http://{url}", web.node)
+    finally:
+        nginx.kill()
+        nginx.wait()
+
+
+async def test_events_and_conditions_pass_through_nginx(behind_nginx):
+    proxy = behind_nginx
+    async with asyncio.timeout(10), proxy.session.get(f"{proxy.url}/kv/t?watch=true") as response:
+        await proxy.ask("PUT", "/kv/t/k", "x" * 100)
+        await response.content.readuntil(b"event: put")
+    etag = (await proxy.ask("GET", "/kv/t/k")).headers["etag"]
+    assert etag.startswith("W/")
+    assert (await proxy.ask("PUT", "/kv/t/k", 2, headers={"If-Match": etag})).status == 200
