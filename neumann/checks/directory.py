@@ -155,6 +155,7 @@ def _verify_node_files(run: _Pass) -> SyncMark | None:
         (paths.diverged, node_files.decode_diverged, _REMEDY_MEMBER),
         (paths.journal, journal_format.decode, _REMEDY_JOURNAL),
         (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
+        (paths.skipped, node_files.decode_skipped, _REMEDY_REWRITTEN),
         (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
         (f"{paths.store}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
         *((path, history_format.decode, _REMEDY_REWRITTEN) for path in histories),

@@ -3,7 +3,7 @@
     <data_dir>/
       lock                          flock of the running server, or of a tool that changes the directory
       raft/                         what is only this node's, and the log
-        identity  vote  sync-mark  restored  diverged  archived  <timeline>.history
+        identity  vote  sync-mark  restored  diverged  archived  skipped  <timeline>.history
         wal/<timeline>-<first index>.wal
         snapshots/<index>-<term>/   published: manifest and <digest>.table, hard links
         snapshots/latest            relative link to the newest
@@ -37,6 +37,7 @@ SYNC_MARK = "sync-mark"
 RESTORED = "restored"
 DIVERGED = "diverged"
 ARCHIVED = "archived"
+SKIPPED = "skipped"
 MANIFEST = "manifest"
 RESTORE_JOURNAL = "restore.journal"
 SCRATCH = "scratch"
@@ -163,6 +164,7 @@ class Paths:
         "restored",
         "root",
         "scratch",
+        "skipped",
         "snapshots",
         "store",
         "sync_mark",
@@ -187,3 +189,4 @@ class Paths:
         self.restored = f"{self.raft}/{RESTORED}"
         self.diverged = f"{self.raft}/{DIVERGED}"
         self.archived = f"{self.raft}/{ARCHIVED}"
+        self.skipped = f"{self.raft}/{SKIPPED}"

@@ -6,6 +6,7 @@ node. `vote` and `sync-mark` are two-slot files (format/record.py).
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
@@ -153,3 +154,28 @@ def decode_note(data: bytes, path: str) -> list[str]:
     if checksum != b"%08x" % crc32c(text):
         raise Corrupt(f"{path}: its checksum does not fit")
     return text.decode().split("\0")
+
+
+class Skipped(NamedTuple):
+    """Which entries in (`after`, `through`] of a timeline had no effect. `flags` has one byte per entry, 1
+    for those; trailing zeros may be missing."""
+
+    timeline: str
+    after: int
+    through: int
+    flags: bytes
+
+
+def encode_skipped(skipped: Skipped) -> bytes:
+    """The note `raft/skipped`."""
+    flags = zlib.compress(skipped.flags, 1).hex()
+    return encode_note([skipped.timeline, str(skipped.after), str(skipped.through), flags])
+
+
+def decode_skipped(data: bytes, path: str) -> Skipped:
+    """Corrupt if the file is not such a note."""
+    try:
+        timeline, after, through, flags = decode_note(data, path)
+        return Skipped(timeline, int(after), int(through), zlib.decompress(bytes.fromhex(flags)))
+    except (ValueError, zlib.error) as error:
+        raise Corrupt(f"{path}: invalid content: {error}") from error

@@ -1,7 +1,7 @@
-"""Answers programs that watch a table: what has changed since an index, or a wait until something does.
+"""Serves watches: the changes to a table after an index, as a long poll.
 
-Any node answers. If nothing changed for a while, it first makes sure that the cluster has committed nothing
-that it lacks. So a node that was cut off from the others does not keep a watcher waiting for ever.
+Any node serves them. Before it reports that nothing has changed, it confirms with the leader that it is up to
+date, so a partitioned node fails its watchers instead of keeping them waiting.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from neumann.replica.changes import Page, RecentChanges
 WAIT_S_MAX = 60.0
 
 
-class Places:
-    """Bounds how many watch at the same time. `key` is the limit in the configuration."""
+class Slots:
+    """Limits the number of concurrent watchers. `key` is the limit in the configuration."""
 
     def __init__(self, most: int, key: str) -> None:
         self._most = most
@@ -29,10 +29,10 @@ class Places:
 
     @contextmanager
     def take(self) -> Iterator[None]:
-        """Hold a place while the block runs. BackPressure if all are taken."""
+        """Hold a slot while the block runs. BackPressure if all are taken."""
         if self._taken >= self._most:
-            text = f"{self._taken} programs watch on this node, which is limits.{self._key}"
-            raise BackPressure(text, remedy="ask another node, or raise the limit")
+            text = f"too many watchers on this node: limits.{self._key} is {self._most}"
+            raise BackPressure(text, remedy="use another node, or raise the limit")
         self._taken += 1
         try:
             yield
@@ -44,12 +44,12 @@ class Watching:
     """The watchers of one node. `streams` are those over HTTP, of which each holds a connection."""
 
     def __init__(self, reads: LocalReads, limits: LimitsConfig) -> None:
-        self.streams = Places(limits.streams_max, "streams_max")
-        self._calls = Places(limits.watchers_max, "watchers_max")
+        self.streams = Slots(limits.streams_max, "streams_max")
+        self._calls = Slots(limits.watchers_max, "watchers_max")
         self._reads = reads
 
     async def answer(self, params: Sequence[Any]) -> Page:
-        """The RPC method `watch`: changes, and the index up to which these are all."""
+        """The RPC method `watch`: changes, and the index up to which they are complete."""
         match params:
             case (
                 str() as table,
@@ -69,16 +69,16 @@ class Watching:
     async def read(
         self, table: str, prefix: str, since: int | None, wait_s: float, timeline: str = ""
     ) -> Page:
-        """The changes behind index `since`, and the index up to which these are all; wait up to `wait_s` for
-        one. There may be none before that, if there is much to look through: ask again from that index.
+        """The changes after index `since`, and the index up to which they are complete. Waits up to `wait_s`
+        for one, but returns an empty page early if there is much log to search: continue from its index.
 
         Without `since`, only the index from which one can watch now. TimelineChanged if the caller knew
-        another `timeline`, or if it changes meanwhile.
+        another `timeline`, or if it changes during the wait.
         """
         if not table or SEPARATOR in table:
-            raise BadInput(f"{table!r} is no table name")
+            raise BadInput(f"invalid table name {table!r}")
         if not 0 <= wait_s <= WAIT_S_MAX:
-            raise BadInput(f"a watcher can't wait for {wait_s:g} s", remedy=f"0 to {WAIT_S_MAX:g}")
+            raise BadInput(f"invalid wait of {wait_s:g} s for a watch", remedy=f"0 to {WAIT_S_MAX:g}")
         replica = self._reads.replica()
         timeline = timeline or str(replica.identity.timeline)
         self._recent(timeline)
@@ -86,6 +86,7 @@ class Watching:
             return Page((), await self._reads.barrier())
         if since > replica.applier.applied_index and since > (newest := await self._reads.barrier()):
             raise BadInput(f"since {since} is in the future: the newest index is {newest}")
+        await self._reads.replica().watch_history.load(since)
         recent = self._recent(timeline)
         changes, through = recent.read(table, prefix, since)
         if not wait_s or through < recent.applied:

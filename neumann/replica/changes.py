@@ -1,11 +1,10 @@
-"""What has changed lately, for programs that watch a table.
+"""Recent changes, for clients that watch a table.
 
-A replica keeps the newest frames that it has applied, as they came, within a bound. Only when somebody
-watches does it take them apart, once for all watchers. A watcher asks again and again for what followed the
-last index that it has seen. So nothing is kept for it here, and one that is slow harms nobody: it hears
-Compacted when the frames that it needs are gone.
+A replica keeps the newest frames that it has applied, up to a size limit. It decodes them only when a client
+watches, once for all watchers. A watcher polls for the changes after the last index that it has seen, so it
+has no state here and a slow one harms no other: it gets Compacted when the frames that it needs are gone.
 
-After a start the frames behind the newest snapshot are applied again, so they are here too.
+watch_history.py restores the frames after a restart.
 """
 
 from __future__ import annotations
@@ -15,28 +14,30 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from operator import attrgetter
 from typing import NamedTuple
 
 from neumann.errors import Compacted
 from neumann.format.command import decode_body, split_row_key
-from neumann.format.frame import Frame
+from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.table import Version
 from neumann.machine.apply import derive_rows
 
 PAGE_CHANGES = 1000
 _PAGE_BYTES = 1024 * 1024
 _LOOK_MAX, _LOOK_FRAMES_MAX = 5000, 1000
-"""How many entries and frames one `read` looks at, so that a watcher that is behind stops nobody else."""
+"""How many entries and frames one `read` looks at, so that a lagging watcher does not block the event
+loop."""
 _FRAME_BYTES = 500
 """What a frame takes in memory besides its data."""
 _TRIM_BYTES = 128 * 1024
 _REMEMBERED_MAX = 50_000
 _TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
-"""Watchers that ask often get their answers so far apart, and each one at most so late. So many watchers of a
-busy table get more at once, and cost little. After a quiet time so many are answered without a wait."""
+"""Pacing of responses, so that watchers of a busy table get larger pages: the interval between responses, the
+longest delay, and the burst allowed after a quiet time."""
 _GROUP_S = 0.1
-"""Watchers that wait longer take their turns together, so far apart. They then share one page."""
+"""Watchers that wait longer take their turns together, at this interval. They then share one page."""
 
 
 class Change(NamedTuple):
@@ -72,12 +73,14 @@ class _Waiting:
 
 
 class RecentChanges:
-    """`begin` is the last index that was applied before this replica started. `applied` is the end of the
-    newest frame here."""
+    """The data frames in (`begin`, `applied`].
+
+    After `known_after` it is known which entries had no effect. After a restart that may be before `begin`,
+    until `prepend` has supplied the frames in between."""
 
     def __init__(self, begin: int, bytes_max: int) -> None:
-        self.applied = begin
-        self._begin = begin
+        self.applied = self.begin = self.known_after = begin
+        self._skipped = bytearray()  # see format.node_files.Skipped.flags
         self._bytes_max = bytes_max
         self._bytes = 0
         self._frames: list[tuple[Frame, Sequence[int]]] = []
@@ -95,12 +98,42 @@ class RecentChanges:
         self._frames.append((frame, skipped))
         self.applied = frame.header.last_index
         self._last_indexes.append(self.applied)
-        self._bytes += len(frame.data) + _FRAME_BYTES
+        self._bytes += bytes_in_memory(frame.header)
+        if skipped:
+            flags, first = self._skipped, self.known_after + 1
+            flags += bytes(self.applied - self.known_after - len(flags))
+            for index in skipped:
+                flags[index - first] = 1
         if self._bytes > self._bytes_max:
             self._trim()
         if self._waiting and not self._looks_soon:
             self._looks_soon = True
             asyncio.get_running_loop().call_soon(self._look)
+
+    def skipped_flags(self) -> bytes:
+        """Which entries after `known_after` had no effect."""
+        return bytes(self._skipped)
+
+    def resume(self, known_after: int, flags: bytes) -> None:
+        """Take over what an earlier run knew about the entries up to `begin`. Call it before `add`."""
+        self.known_after, self._skipped = known_after, bytearray(flags)
+
+    def prepend(self, frames: Sequence[Frame]) -> None:
+        """Add frames after `known_after` that end at `begin`, unless newer ones have filled the memory."""
+        if frames[-1].header.last_index != self.begin:
+            return
+        older: list[tuple[Frame, Sequence[int]]] = []
+        for frame in frames:
+            if frame.header.kind is Kind.DATA:
+                indexes = range(frame.header.first_index, frame.header.last_index + 1)
+                flags = self._skipped[indexes.start - self.known_after - 1 : indexes[-1] - self.known_after]
+                older.append((frame, tuple(compress(indexes, flags))))
+                self._bytes += bytes_in_memory(frame.header)
+        self._frames[:0] = older
+        self._last_indexes[:0] = [frame.header.last_index for frame, _ in older]
+        self.begin = frames[0].header.first_index - 1
+        if self._bytes > self._bytes_max:
+            self._trim()
 
     def close(self) -> None:
         """Wake all watchers: this replica ends."""
@@ -110,13 +143,14 @@ class RecentChanges:
     def read(self, table: str, prefix: str, after: int) -> Page:
         """The changes after that index. The page ends below `applied` if there is more to look at. Compacted
         if some of them are no longer kept."""
-        if after < self._begin:
+        if after < self.begin:
+            kept_after = self.known_after if after < self.known_after else self.begin
             raise Compacted(
-                f"the changes from index {after + 1} to {self._begin} are no longer kept on this node",
+                f"the changes from index {after + 1} to {kept_after} are no longer kept on this node",
                 remedy="read the rows again, then watch from there; or watch with_rows=True",
-                detail={"kept_after": self._begin},
+                detail={"kept_after": kept_after},
             )
-        if after >= self.applied:  # who has just got the last page must not displace it
+        if after >= self.applied:  # a watcher that has the last page must not displace it from the cache
             return Page([], after)
         asked = table, prefix, after, self.applied
         if asked != self._last_read[0]:
@@ -125,6 +159,8 @@ class RecentChanges:
 
     def _collect(self, table: str, prefix: str, after: int) -> Page:
         first = bisect_right(self._last_indexes, after)
+        if first == len(self._frames):  # only markers lie between the last data frame and the restart
+            return Page([], self.applied)
         end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
         last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
         found = [  # HOT: this runs for each frame and each page
@@ -203,12 +239,19 @@ class RecentChanges:
         count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
         while count < len(self._frames) - 1 and self._bytes > kept_bytes:
             frame, _ = self._frames[count]
-            self._bytes -= len(frame.data) + _FRAME_BYTES
+            self._bytes -= bytes_in_memory(frame.header)
             self._forget(frame.header.last_index)
             count += 1
         if count:
-            self._begin = self._last_indexes[count - 1]
+            self.begin = self._last_indexes[count - 1]
+            del self._skipped[: self.begin - self.known_after]
+            self.known_after = self.begin
             del self._frames[:count], self._last_indexes[:count]
+
+
+def bytes_in_memory(header: FrameHeader) -> int:
+    """What a frame counts against `[limits] watch_bytes_max`."""
+    return header.body_bytes + _FRAME_BYTES
 
 
 def _page(found: list[Change], through: int) -> Page:

@@ -24,11 +24,12 @@ from neumann.format.frame import FrameHeader, Kind
 from neumann.format.ids import Candidate, Configuration, LogPoint
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
-from neumann.format.node_files import Identity, SyncMark, Vote
+from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
 from neumann.raft import FrameLog, InitialState
 from neumann.recovery import swap
 from neumann.replica.applier import ArchiveLag, holds_content
+from neumann.replica.watch_history import read_skipped
 from neumann.snapshot import publish
 from neumann.store import pair
 from neumann.store.manifests import check_usable, load_newest, write_manifest
@@ -101,6 +102,7 @@ class DurableState(NamedTuple):
     """(kind, outcome) of each damage found, for the metric corruption_total."""
     skipped_segments: tuple[str, ...]
     """Segments before the log's base. Damage separates them from the log."""
+    skipped_entries: Skipped
 
 
 def _open_replica(
@@ -159,6 +161,7 @@ def _open_replica(
         _newest_published(disk, paths, manifest, wal),
         _damage(recovery, log_loss),
         recovery.before,
+        read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
     )
 
 

@@ -49,6 +49,7 @@ from neumann.replica.opening import DurableState
 from neumann.replica.peers import Peers
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
 from neumann.replica.reader import Reader
+from neumann.replica.watch_history import WatchHistory
 from neumann.store import pair
 from neumann.upkeep.context import Context, Lanes
 from neumann.upkeep.metrics import Metrics
@@ -122,13 +123,15 @@ class Replica(Context):
         # From a committed entry to a row, and reads.
         opened.lag.archived(self.wal.segments(), opened.manifest.archiving.through)
         self.applier = Applier(self, self.repair, self.proposer, opened.lag, opened.unsealed_entries)
+        changes = self.applier.changes
+        self.watch_history = WatchHistory(self, self.repair, changes, opened.skipped_entries)
         self.reader = Reader(self, self.repair)
 
         # The files, and what a leader starts by itself.
         self.snapshots = Snapshots(
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
-        self.retention = LogRetention(self, self.snapshots)
+        self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
         damaged_files = DamagedFiles(self, self.snapshots, self.retention)
         is_damaged = bool(opened.skipped_segments) or not self.wal.oldest().is_whole
         self.scrub = Scrub(self, self.repair, damaged_files, is_urgent=is_damaged)
@@ -356,6 +359,7 @@ class Replica(Context):
         if isinstance(entry, Marker):
             if entry.snapshot:
                 self.applier.rows_since_snapshot = self.applier.bytes_since_snapshot = 0
+                self.watch_history.save(header.last_index)
             self.snapshots.on_marker(header, entry, self.state)
             if entry.seal:
                 self.changed()

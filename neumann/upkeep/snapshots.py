@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from neumann.archive.archiver import is_held
+from neumann.config import WalConfig
 from neumann.env.files import is_full
 from neumann.errors import Corrupt
 from neumann.format import names
@@ -285,9 +287,13 @@ class LogRetention:
     It keeps the log during a pause of writes, because somebody copies it then. A leader with an
     archive_command also keeps it until the entry that switches archiving on is applied. That entry names the
     point where this log begins.
+
+    Watches need the log after `watched_after()` to resume after a restart. An operator who lowers
+    `retain_entries` asks for a short log, and that takes precedence.
     """
 
-    def __init__(self, context: Context, snapshots: Snapshots) -> None:
+    def __init__(self, context: Context, snapshots: Snapshots, watched_after: Callable[[], int]) -> None:
+        self._watched_after = watched_after
         self._context = context
         self._snapshots = snapshots
 
@@ -297,7 +303,9 @@ class LogRetention:
             return
         wal, limits = self._context.wal, self._context.config.wal
         keep = min(limits.retain_entries, entries_within(wal.segments(), limits.retain_bytes_max))
-        through = retain(wal.segments(), *self._needs(), retain_entries=keep)
+        is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
+        watched = None if is_shortened else self._watched_after()
+        through = retain(wal.segments(), *self._needs(), retain_entries=keep, pinned_index=watched)
         dropped = wal.drop_before(through) if through > wal.base.index else None
         if dropped is not None:
             self._unlink(dropped)

@@ -31,6 +31,8 @@ _EXPIRES_S_MAX = 3.0
 _TURN_S = 4.0
 """How long a worker waits for the lock and works under it."""
 _WAIT_S = 1.0
+_REWIND_MAX = 500
+"""How far back a watcher may start, to reach history from before a node's restart."""
 _LATE_SHARE = 0.5
 
 
@@ -139,12 +141,13 @@ class Worker:
 
 
 class Watcher:
-    """Follows a table through any node, and goes on behind what it has seen after each failure."""
+    """Follows a table through any node, and resumes after each failure."""
 
     def __init__(self, setting: Setting, counts: Counter[str], committed: Committed) -> None:
         self._store = SimStore(setting)
         self._counts = counts
         self._committed = committed
+        self._random = setting.random
         self._table = setting.random.choice(WATCHED)
         self._text = f"{setting.name} watches {self._table}"
         self._begun = self._since = 0
@@ -164,7 +167,8 @@ class Watcher:
         while True:
             try:
                 if not self._since:
-                    self._begun = self._since = await self._store.index()
+                    rewind = self._random.choice((0, self._random.randrange(_REWIND_MAX)))
+                    self._begun = self._since = max(1, await self._store.index() - rewind)
                 self._seen = [one for one in self._seen if one[0] <= self._since]  # the rest comes again
                 async with aclosing(self._store.watch(self._table, since=self._since)) as changes:
                     async for change in changes:
