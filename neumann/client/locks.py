@@ -114,7 +114,7 @@ class Lock:
                     return True
             except LockLost:
                 pass  # before the block began, so nothing has relied on the lock: contend again
-            except BaseException:
+            except (Exception, asyncio.CancelledError):
                 if not self.is_inherited:
                     await self._withdraw(contender)
                 raise
