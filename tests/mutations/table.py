@@ -10,6 +10,8 @@ ELECTING = "neumann.raft.election"
 FOLLOWER = "neumann.raft.follower"
 LEADING = "neumann.raft.replication"
 STATE = "neumann.raft.state"
+LOCKS = "neumann.client.locks"
+LOCK_TESTS = "locks/test_simulated.py::"
 
 MUTATIONS = (
     Mutation(
@@ -263,5 +265,29 @@ MUTATIONS = (
         "elif self._leadership is not None:",
         (39,),
         (REPLICATION + "test_acknowledgements_of_another_term_are_not_counted",),
+    ),
+    Mutation(
+        "a release deletes the lock of whoever holds it",
+        LOCKS,
+        "Lock._delete",
+        "self._name, self._number)",
+        "self._name)",
+        tests=(LOCK_TESTS + "test_a_release_that_finds_the_row_gone_raises_and_spares_the_next_holder",),
+    ),
+    Mutation(
+        "a lease counts from the response to a renewal",
+        LOCKS,
+        "Lock._renew",
+        "sent_s + self._ttl",
+        "loop.time() + self._ttl",
+        tests=(LOCK_TESTS + "test_a_lease_counts_from_the_request",),
+    ),
+    Mutation(
+        "a waiter watches from now, not from before it read the lock",
+        "neumann.client.lock_queue",
+        "Contender._until_deleted",
+        "        try:\n",
+        "        since = await self._store.index()\n        try:\n",
+        tests=(LOCK_TESTS + "test_a_release_just_before_the_watch_wakes_the_waiter",),
     ),
 )

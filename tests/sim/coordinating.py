@@ -18,6 +18,7 @@ from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.outcome import index_of
 from neumann.query.statement import QueryResult
+from tests.sim.cancelling import cancel_at
 from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.expiry import GUARDED
 from tests.sim.checkers.watching import Seen, check_watched
@@ -33,6 +34,7 @@ _TURN_S = 4.0
 _WAIT_S = 1.0
 _REWIND_MAX = 500
 """How far back a watcher may start, to reach history from before a node's restart."""
+_AWAITS_MAX = 12
 _LATE_SHARE = 0.5
 
 
@@ -105,7 +107,9 @@ class Worker:
     async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
         """Do one thing after the other until then."""
         while not is_over():
-            work = self._take_a_turn if self._random.random() < 0.3 else self._let_expire
+            (work,) = self._random.choices(
+                (self._take_a_turn, self._be_cancelled, self._let_expire), (2, 1, 7)
+            )
             try:
                 async with asyncio.timeout(_TURN_S):
                     await work()
@@ -122,6 +126,10 @@ class Worker:
                 await self._store.put(EXPIRING, key, "stays")
             case 1:
                 await self._store.batch([Extend(EXPIRING, key, revision, random.uniform(0.01, seconds))])
+
+    async def _be_cancelled(self) -> None:
+        await_number, is_late = self._random.randrange(_AWAITS_MAX), self._random.random() < 0.5
+        self._counts["cancelled turns"] += await cancel_at(self._take_a_turn(), await_number, is_late=is_late)
 
     async def _take_a_turn(self) -> None:
         if self._old is not None and self._random.random() < _LATE_SHARE:

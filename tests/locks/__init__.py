@@ -1,0 +1,1 @@
+"""Locks: on a simulated cluster, and with real nodes, threads and forks."""
