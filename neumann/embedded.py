@@ -14,16 +14,21 @@ from typing import Any, Self
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
-from neumann.errors import InUse, Unavailable
+from neumann.errors import InUse, NotLeader, Unavailable
 from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.outcome import index_of
+from neumann.node.direct import DirectWrites, read_now
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
 from neumann.query.statement import Params, QueryResult
+from neumann.replica.answers import end_all
 from neumann.runtime import real_env
+from neumann.store.table_reader import COLD, PeekResult
 
 NODE_ID = "embedded"
+_READS_PER_YIELD = 128
+"""A direct read never suspends. A caller that polls a row must not starve the node, which shares its loop."""
 
 
 class EmbeddedStore(Store):
@@ -36,6 +41,8 @@ class EmbeddedStore(Store):
         self._config = replace(config, node=own)
         self._node: Node | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._writes: DirectWrites
+        self._direct_reads = 0
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -44,7 +51,7 @@ class EmbeddedStore(Store):
         if self._node is not None:
             self._own_node()
             return self
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._writes = asyncio.get_running_loop(), DirectWrites(self._timeout_s)
         try:
             self._node = await Node.start(self._config, real_env(), bootstrap=True)
         except InUse as error:
@@ -66,7 +73,7 @@ class EmbeddedStore(Store):
                 await self._background.drain()
             finally:
                 self._node = None
-                await node.stop()
+                await end_all(node.stop, self._writes.close)
 
     @property
     def node(self) -> Node:
@@ -110,7 +117,14 @@ class EmbeddedStore(Store):
         return await self._own_node().admin.run(name, **inputs)
 
     async def _commit(self, plain: command.Command) -> int:
-        return await self.write(command.encode(plain))
+        node, raw = self._own_node(), command.encode(plain)
+        replica = node.host.replica
+        if replica is not None and replica.raft.role == "leader":
+            try:
+                return index_of(*await self._writes.submit(replica, raw))
+            except NotLeader:  # nothing was written, and the ordinary path waits for the next term
+                pass
+        return index_of(*await node.write(raw, self._timeout_s))
 
     async def _commit_urgently(self, plain: command.Command) -> int:
         node, raw = self._own_node(), command.encode(plain)
@@ -119,7 +133,21 @@ class EmbeddedStore(Store):
         return index_of(*await node.replica.proposer.submit_first(raw))
 
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
-        return await self._own_node().get(table, key, stale)
+        node = self._own_node()
+        self._direct_reads += 1
+        if self._direct_reads % _READS_PER_YIELD:
+            found = read_now(node.host.replica, command.row_key(table, key))
+            if found is not COLD:
+                return found
+        return await node.get(table, key, stale)
+
+    def _read_in_thread(self, table: str, key: str) -> PeekResult:
+        """For neumann.sync. While a write is in flight this returns COLD, so that a busy reader waits for the
+        store's thread instead of keeping the GIL from it."""
+        node = self._node
+        if node is None or self._writes.pending:
+            return COLD
+        return read_now(node.host.replica, command.row_key(table, key), may_block=True)
 
     async def _page(
         self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool

@@ -26,6 +26,7 @@ from neumann.client.rows import Operation, Update
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.env.mutex import Mutex
 from neumann.errors import Unavailable
+from neumann.format.command import unpack_value
 
 if TYPE_CHECKING:
     from neumann.embedded import EmbeddedStore
@@ -56,6 +57,7 @@ class Store(LocksAndWatches):
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
+        self._read_here = None if isinstance(store, Client) else store._read_in_thread
         self._updating = Turns()
         self._opening = Mutex()
         self._is_closed = False
@@ -85,7 +87,6 @@ class Store(LocksAndWatches):
                 thread.close()
 
     ready = _blocking(neumann.Store.ready)
-    get = _blocking(neumann.Store.get)
     put = _blocking(neumann.Store.put)
     delete = _blocking(neumann.Store.delete)
     tables = _blocking(neumann.Store.tables)
@@ -95,6 +96,18 @@ class Store(LocksAndWatches):
     restore_point = _blocking(neumann.Store.restore_point)
     status = _blocking(neumann.Store.status)
     index = _blocking(neumann.Store.index)
+
+    def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
+        """The row, or None. Linearizable unless `stale`."""
+        self._running_thread()
+        if self._read_here is not None:  # a switch of threads costs many times the read
+            table, key = arguments.text("table", table), arguments.text("key", key)
+            found = self._read_here(table, key)
+            if found is None:
+                return None
+            if isinstance(found, tuple):
+                return Row(table, key, unpack_value(found[0] or b""), found[1], found[2])
+        return self._run(self._store.get(table, key, stale=stale))
 
     # The application's generators and callbacks run in the caller's thread. In the store's thread they would
     # stall all other callers, and the renewal of their locks.
@@ -164,6 +177,7 @@ class Store(LocksAndWatches):
                 self._thread = self._open()
             elif not self._thread.is_alive:
                 self._inherited.append(self._thread)
+                self._read_here = None
                 self._thread, self._updating = LoopThread("neumann.sync"), Turns()
             return self._thread
 

@@ -199,6 +199,10 @@ class Lane(Protocol):
         """Run `work`, then call `done` on the loop."""
         ...
 
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        """Like `submit`, for work that may cost less than two switches of threads. It may run on the loop."""
+        ...
+
     def run(self, work: Callable[[], Any]) -> Awaitable[Any]:
         """The same, for callers that can await."""
         ...

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
@@ -15,6 +16,9 @@ from typing import Any
 from neumann.env.doors import DoneCallback
 
 _Work = tuple[Callable[[], Any], DoneCallback]
+_FAST_S, _FAST_IN_A_ROW = 0.001, 16
+"""Short work runs on the loop only while it has proven to be this fast. So a slow disk never blocks the loop,
+and a disk that becomes slow blocks it once."""
 
 
 class RealLane:
@@ -25,12 +29,32 @@ class RealLane:
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._is_started = False
+        self._submitted = self._finished = 0
+        self._fast_in_a_row = 0
 
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        self._submitted += 1
         self._queue.put((work, done))
         if not self._is_started:  # most lanes of a small store never get any work
             self._is_started = True
             self._thread.start()
+
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        def timed() -> Any:
+            started_s = time.perf_counter()
+            try:
+                return work()
+            finally:
+                is_fast = time.perf_counter() - started_s < _FAST_S
+                self._fast_in_a_row = self._fast_in_a_row + 1 if is_fast else 0
+
+        if self._fast_in_a_row < _FAST_IN_A_ROW or self._finished != self._submitted:
+            self.submit(timed, done)
+            return
+        try:
+            self._loop.call_soon(done, timed(), None)
+        except Exception as error:
+            self._loop.call_soon(done, None, error)
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future: asyncio.Future[Any] = self._loop.create_future()
@@ -59,6 +83,7 @@ class RealLane:
                 result = work()
             except Exception as caught:
                 error = caught
+            self._finished += 1
             if self._loop.is_closed():
                 return
             self._loop.call_soon_threadsafe(done, result, error)

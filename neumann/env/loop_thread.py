@@ -11,10 +11,10 @@ import contextlib
 import sys
 import threading
 from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from neumann.errors import BadInput, Unavailable
+from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 
 if sys.platform == "win32":  # only clients run there
     from asyncio import new_event_loop
@@ -22,6 +22,7 @@ else:
     from uvloop import new_event_loop
 
 _T = TypeVar("_T")
+_CANCEL_S = 1.0
 
 
 class LoopThread:
@@ -51,18 +52,57 @@ class LoopThread:
                 "a function that the store runs can't use the store",
                 remedy="read what it needs before, and hand it in",
             )
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        call = _Call(work)
         try:
-            return future.result()
-        finally:
-            future.cancel()
+            self._loop.call_soon_threadsafe(call.start)
+            call.finished.acquire()
+        except BaseException:
+            if not self._loop.is_closed():
+                self._loop.call_soon_threadsafe(call.cancel)
+                raise
+            work.close()
+            raise _closed() from None
+        if call.task.cancelled():
+            raise _closed()
+        return call.task.result()
 
     def close(self) -> None:
-        """End the loop and its thread. Nothing may be running in it any more."""
-        self.run(self._loop.shutdown_asyncgens())
+        """End the loop and its thread. Calls that other threads still wait for fail."""
+        self.run(_cancel_other_tasks())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+
+
+class _Call(Generic[_T]):
+    """One coroutine on its way to the loop. A bare lock wakes the caller sooner than a concurrent Future."""
+
+    def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
+        self.task: asyncio.Task[_T]
+        self.finished = threading.Lock()
+        self.finished.acquire()
+        self._work = work
+
+    def start(self) -> None:
+        self.task = asyncio.get_running_loop().create_task(self._work)
+        self.task.add_done_callback(lambda _: self.finished.release())
+
+    def cancel(self) -> None:
+        if hasattr(self, "task"):
+            self.task.cancel()
+            self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+
+async def _cancel_other_tasks() -> None:
+    if others := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in others:
+            task.cancel()
+        await asyncio.wait(others, timeout=_CANCEL_S)
+    await asyncio.get_running_loop().shutdown_asyncgens()
+
+
+def _closed() -> OutcomeUnknown:
+    return OutcomeUnknown("the store was closed during this call", remedy="close it after its last use")
 
 
 class Turns:

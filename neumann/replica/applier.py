@@ -60,6 +60,8 @@ class Applier:
         self.lag = lag
         self.unsealed_entries = unsealed_entries
         self.pause_index = state.applied.index if state.pause is not None else 0
+        self.visible_index = state.applied.index
+        """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
         self.ages = Ages()
         self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
         self.expiring: list[tuple[int, str, int]] = []
@@ -221,6 +223,7 @@ class Applier:
         written = memtable.rows if rows or memtable.is_read else None
         result = apply_data(self._state, header, commands, written, rows.get)
         memtable.note(frame, result.skipped, is_written=written is not None)
+        self.visible_index = header.last_index
         self.changes.add(frame, result.skipped)
         self.ages.note(header.last_index, self._clock.elapsed_ns())
         entries = header.last_index - header.first_index + 1

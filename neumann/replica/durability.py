@@ -19,6 +19,7 @@ from neumann.wal import Synced, TwoSlotFile, WriteBatch
 
 MARK_INTERVAL_S = 0.02
 _DISK_FULL_RETRY_S = 1.0
+_SHORT_BYTES = 4096
 _Addressed = tuple[str, Message]
 _Callback = Callable[[BaseException | None], None]
 
@@ -50,6 +51,7 @@ class Durability:
         self._sync_mark = sync_mark
         self._vote_file = vote_file
         self._lane = context.lanes.wal
+        self._is_portless = not context.config.node.listen  # so no peer waits for this loop
         self._wal = context.wal
         self._clock = context.env.clock
         self._vote_staged: tuple[int, Candidate] | None = None
@@ -148,7 +150,10 @@ class Durability:
                 if self._wal.retry_batch() is not None:
                     asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
-        self._lane.submit(work, done)
+        if self._is_portless and vote is None and batch is not None and batch.is_small_append(_SHORT_BYTES):
+            self._lane.submit_short(work, done)
+        else:
+            self._lane.submit(work, done)
 
     def _retry_batch(self) -> None:
         """Create the segment after a seal, for which the disk had no room.

@@ -226,6 +226,13 @@ class WriteBatch:
         self._operations = operations
         self.lower_to = lower_to
 
+    def is_small_append(self, bytes_max: int) -> bool:
+        """Whether it only appends up to that many bytes, within the space that is already reserved."""
+        match self._operations:
+            case [Append(_, offset, [chunk], _)] if not self._writer.waits_for_room:
+                return len(chunk) <= min(bytes_max, self._writer.room_bytes - offset)
+        return False
+
     def run(self) -> Synced:
         """Write and sync. StorageFailed is final; after DiskFull, run this batch or a later one again."""
         operations, self._operations = self._operations, []

@@ -116,6 +116,8 @@ class SimLane:
         if len(self._queue) == 1:
             self._begin()
 
+    submit_short = submit
+
     async def run(self, work: Callable[[], Any]) -> Any:
         future = self._loop.create_future()
 

@@ -1,0 +1,89 @@
+"""Fast paths for a caller in the node's own process, when the node is the only member.
+
+Each returns to the ordinary path of `Node` whenever it does not apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from neumann.errors import NeumannError, OutcomeUnknown
+from neumann.replica.answers import Version
+from neumann.replica.replica import Replica
+from neumann.store.store import COLD
+from neumann.store.table_reader import PeekResult
+
+
+def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> PeekResult:
+    """A linearizable read without a Raft round, in any thread. COLD if the ordinary path must do it.
+
+    Without other members no other leader can exist, and a write is acknowledged only after it was applied
+    here. `may_block` allows a read from disk."""
+    if replica is None or not replica.leads or replica.state.ended is not None:
+        return COLD
+    if len(replica.raft.configuration.members) > 1:
+        return COLD
+    try:
+        found = replica.store.get(row) if may_block else replica.store.peek(row)
+    except (NeumannError, OSError):  # the ordinary path repairs the file, or reports the error
+        return COLD
+    if found is None or found is COLD:
+        return found
+    if found[1] > replica.applier.visible_index:  # another thread must not see a part of a batch
+        return COLD
+    return found if found[0] is not None else None
+
+
+class DirectWrites:
+    """The Sink of all writes of an embedded store. A write costs one future, and all share one timer."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.pending: dict[int, tuple[asyncio.Future[tuple[int, int]], float]] = {}
+        self._timeout_s = timeout_s
+        self._loop = asyncio.get_running_loop()
+        self._last_id = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def submit(self, replica: Replica, raw: bytes) -> asyncio.Future[tuple[int, int]]:
+        """Queue a command on the leader. The future returns (index, outcome)."""
+        future: asyncio.Future[tuple[int, int]] = self._loop.create_future()
+        self._last_id += 1
+        self.pending[self._last_id] = future, self._loop.time() + self._timeout_s
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._timeout_s, self._expire)
+        replica.proposer.submit(self, (self._last_id,), (raw,))
+        return future
+
+    def close(self) -> None:
+        """Call it after the node has stopped, which fails all pending writes."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
+        future, _ = self.pending.pop(ids[0])
+        if not future.done():
+            future.set_result((first_index, outcomes[0] if outcomes else 0))
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        future, _ = self.pending.pop(ids[0])
+        if not future.done():
+            future.set_exception(error)
+
+    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
+        """It submits no reads."""
+
+    def flush(self) -> None:
+        """It collects nothing."""
+
+    def _expire(self) -> None:
+        self._timer = None
+        for future, deadline_s in self.pending.values():  # oldest first
+            if deadline_s > self._loop.time():
+                self._timer = self._loop.call_at(deadline_s, self._expire)
+                return
+            if not future.done():
+                text = f"no response to a write within {self._timeout_s:g} s"
+                future.set_exception(
+                    OutcomeUnknown(text, remedy="read the row to see whether it was written")
+                )

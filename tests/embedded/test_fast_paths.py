@@ -1,0 +1,100 @@
+"""The shortcuts of an in-process store give up neither linearizability nor the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import Put
+from neumann.env import lane
+from neumann.errors import OutcomeUnknown
+from neumann.node.direct import read_now
+from neumann.replica import applier
+from neumann.store.store import COLD
+
+
+async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(tmp_path, monkeypatch):
+    seen, apply_data = [], applier.apply_data
+
+    def observed(*arguments):
+        result = apply_data(*arguments)
+        seen.extend(read_now(db.node.replica, f"t\0{key}", may_block=True) for key in ("new", "gone", "old"))
+        return result
+
+    async with neumann.open(tmp_path) as db:
+        await db.batch([Put("t", "gone", 1), Put("t", "old", 1)])
+        old = await db.get("t", "old")
+        monkeypatch.setattr(applier, "apply_data", observed)
+        await db.batch([Put("t", "new", 1), neumann.Delete("t", "gone")])
+    assert seen[:2] == [COLD, COLD] and seen[2][1] == old.revision
+
+
+def test_a_read_in_another_thread_sees_every_acknowledged_write(tmp_path):
+    acknowledged, stale, reads = [0], [], []
+
+    def read():
+        while (least := acknowledged[0]) is not None:
+            first, second = (db.get("t", key).value for key in "ab")
+            reads.append(first)
+            if not least <= first <= second:
+                stale.append((least, first, second))
+            time.sleep(0)
+
+    with neumann.sync.open(tmp_path, interval_entries=50) as db:
+        db.batch([Put("t", "a", 0), Put("t", "b", 0)])
+        reader = threading.Thread(target=read)
+        reader.start()
+        try:
+            for number in range(1, 150):
+                db.batch([Put("t", "a", number), Put("t", "b", number)])
+                acknowledged[0] = number
+        finally:
+            acknowledged[0] = None
+            reader.join()
+    assert not stale and len(set(reads)) > 1
+
+
+async def test_polling_a_row_lets_other_tasks_run(tmp_path):
+    async with neumann.open(tmp_path) as db, asyncio.TaskGroup() as group:
+        group.create_task(db.put("t", "k", 1))
+        deadline = time.monotonic() + 30
+        while await db.get("t", "k") is None:
+            assert time.monotonic() < deadline
+
+
+@pytest.mark.parametrize(("fast_s", "is_on_loop"), [(60.0, True), (0.0, False)])
+async def test_only_a_fast_disk_is_synced_on_the_loop(tmp_path, monkeypatch, fast_s, is_on_loop):
+    threads, fdatasync = [], os.fdatasync
+
+    def observed(fd):
+        if os.readlink(f"/proc/self/fd/{fd}").endswith(".wal"):
+            threads.append(threading.current_thread())
+        fdatasync(fd)
+
+    monkeypatch.setattr(lane, "_FAST_S", fast_s)
+    async with neumann.open(tmp_path) as db:
+        monkeypatch.setattr(os, "fdatasync", observed)
+        for number in range(1, 25):
+            await db.put("t", "k", number)
+            assert len(threads) == number  # synced before it is acknowledged
+        await db.put("t", "large", "x" * 10_000)
+        assert (threads[-2] is threading.current_thread()) == is_on_loop
+        assert threading.current_thread() not in (threads[0], threads[-1])
+
+
+async def test_a_write_to_a_stalled_disk_ends_after_timeout_s(tmp_path, monkeypatch):
+    resumed, fdatasync = threading.Event(), os.fdatasync
+    async with neumann.open(tmp_path, timeout_s=0.2) as db:
+        monkeypatch.setattr(os, "fdatasync", lambda fd: resumed.wait(60) and fdatasync(fd))
+        try:
+            for _ in range(2):
+                with pytest.raises(OutcomeUnknown):
+                    await db.put("t", "k", 1)
+        finally:
+            resumed.set()
