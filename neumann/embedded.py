@@ -39,6 +39,7 @@ class EmbeddedStore(Store):
         config = config or Config()
         own = NodeConfig(config.node.id or NODE_ID, path, listen="", admin_listen="")
         self._config = replace(config, node=own)
+        self._key_file = config.backup.encryption_key_file
         self._node: Node | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._writes: DirectWrites

@@ -39,6 +39,12 @@ class ConfigError(BadInput):
     code = "bad_config"
 
 
+class WrongKey(BadInput):
+    """The encryption key is missing or does not fit the repository. Nothing was changed."""
+
+    code = "wrong_key"
+
+
 class TooLarge(BadInput):
     """A key, value, command or request is larger than its limit."""
 

@@ -57,10 +57,12 @@ class Repository:
     """The backups and the archived log in a directory, in `host:path` or in `s3://bucket/prefix`.
 
     Every method blocks, and opens and closes its own connections, so any thread may call it. Failures are the
-    classes of `neumann.errors`. `progress` is called with (work done, total work).
+    classes of `neumann.errors`. `progress` is called with (work done, total work). An encrypted
+    repository needs its `encryption_key_file`; a missing or wrong key raises WrongKey.
     """
 
-    def __init__(self, location: PathLike) -> None:
+    def __init__(self, location: PathLike, *, encryption_key_file: PathLike | None = None) -> None:
+        self._key_file = absolute_path(encryption_key_file) if encryption_key_file else ""
         self.location = resolve(path_text(location))
 
     def __repr__(self) -> str:
@@ -68,7 +70,7 @@ class Repository:
 
     def list(self) -> listing.Listing:
         """The backups, newest first, and the timelines with their restorable windows."""
-        with opened(self.location) as (env, files):
+        with opened(self.location, self._key_file) as (env, files):
             return listing.list_repository(files, Keep.of(BackupConfig()), env.clock.wall_ns())
 
     def verify(
@@ -87,7 +89,7 @@ class Repository:
         if depth not in _DEPTHS:
             raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(_DEPTHS)}")
         scope = _DEPTHS[depth]
-        with opened(self.location) as (_, files):
+        with opened(self.location, self._key_file) as (_, files):
             return verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
 
     def restore(
@@ -115,7 +117,7 @@ class Repository:
         directory. A repeated call changes nothing, unless `again`.
         """
         root = absolute_path(path)
-        with opened(self.location) as (env, files):
+        with opened(self.location, self._key_file) as (env, files):
             check_links(root)
             own = NodeConfig(id=node_id or _node_id_in(env, root))
             request = Request(
@@ -158,7 +160,7 @@ class Repository:
         """The rows at a target of `restore`, read-only. Needs disk space in TMPDIR until it is closed."""
         from neumann.past import open_planned
 
-        with opened(self.location) as (env, files), scratch_directory() as empty:
+        with opened(self.location, self._key_file) as (env, files), scratch_directory() as empty:
             target = _target(env, until, until_index, until_name, exclusive)
             request = Request(
                 target, empty, _EMBEDDED, "", repo=files.location, timeline=timeline, as_new_cluster=True
@@ -182,30 +184,38 @@ class Repository:
             if value is not None and value < 1:
                 raise BadInput(f"{name} must be at least 1, not {value}")
         keep = Keep.of(BackupConfig(), keep_days, keep_min)
-        with opened(self.location) as (env, files):
+        with opened(self.location, self._key_file) as (env, files):
             return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
 
     def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:
         """Keep the backup with this id or name regardless of its age, forever or `until` a time."""
         until_ns = None if until is None else parse_time(_time_text(until))
-        with opened(self.location) as (_, files):
+        with opened(self.location, self._key_file) as (_, files):
             return manage.pin(files, backup, until_ns)
 
     def unpin(self, backup: str) -> None:
         """Let retention apply to the backup again."""
-        with opened(self.location) as (_, files):
+        with opened(self.location, self._key_file) as (_, files):
             manage.unpin(files, backup)
 
     def delete(self, backup: str, *, force: bool = False) -> manage.DeletedBackup:
         """Delete one backup. Unless forced, RefusedByState for a pinned one, the last verified one, and the
         only base of a restorable window. Shared table files are left to `expire`."""
-        with opened(self.location) as (env, files):
+        with opened(self.location, self._key_file) as (env, files):
             return manage.delete(files, backup, env.clock.wall_ns(), force=force)
 
     def copy_to(self, other: Repository | PathLike, *, progress: Progress | None = None) -> copy.CopyResult:
-        """Copy what `other` lacks, and check every byte on the way. Nothing is deleted there."""
-        target = other if isinstance(other, Repository) else Repository(other)
-        with opened(self.location) as (env, files), opened(target.location) as (_, there):
+        """Copy what `other` lacks, and check every byte on the way. Nothing is deleted there.
+
+        A location gets the key of this repository. To convert, pass a `Repository` with another key or none.
+        """
+        target = (
+            other if isinstance(other, Repository) else Repository(other, encryption_key_file=self._key_file)
+        )
+        with (
+            opened(self.location, self._key_file) as (env, files),
+            opened(target.location, target._key_file) as (_, there),
+        ):
             return copy.copy(files, there, env.clock.wall_ns, progress)
 
 

@@ -23,6 +23,7 @@ from shlex import quote
 from typing import NamedTuple
 
 from neumann.backends.base import Backend
+from neumann.backends.router import Backends
 from neumann.env.doors import Files
 from neumann.env.files import FULL, read_file
 from neumann.errors import (
@@ -77,11 +78,22 @@ def push(source: Files, path: str, target: Backend, *, create: bool = False) -> 
     return _archive(_read(source, path), target, create)
 
 
-def check_may_begin(source: Files, path: str, place: str, *, create: bool) -> None:
-    """Raise RefusedByState unless an archive may begin with the file at `path`, where nothing is yet."""
-    file = _read(source, path)
-    if file.history is None or not (create or len(file.history.records) == 1):
-        raise _unstamped(place, file)
+def push_to(
+    backends: Backends, path: str, location: str, key_file: str = "", *, create: bool, begin: bool
+) -> PushResult:
+    """`push` to a location. With `begin` or `create`, a missing directory is created if the file may start an
+    archive."""
+    is_history = names.parse_history(posixpath.basename(path)) is not None
+    target = backends.archive(location, key_file, is_new=is_history)
+    if (begin or create) and target.capabilities.directories and not target.exists(""):
+        file = _read(backends.disk, path)
+        if file.history is None or not (create or len(file.history.records) == 1):
+            raise _unstamped(location, file)
+        target.make_directory()
+    target.probe(repair=True)
+    if key_file:  # the repository exists, and only neumann creates directories in it
+        target.make_directory()
+    return push(backends.disk, path, target, create=create)
 
 
 def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:

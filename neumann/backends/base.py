@@ -251,9 +251,13 @@ def taken(path: str) -> FileExistsError:
     return FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
 
-def concurrent_writer(path: str) -> Unavailable:
-    """The error for a write that another one has disturbed."""
-    return Unavailable(f"another process is writing {path}", remedy="try again")
+class ConcurrentWriter(Unavailable):
+    """Another process has disturbed a write."""
+
+
+def concurrent_writer(path: str) -> ConcurrentWriter:
+    """The error for such a write."""
+    return ConcurrentWriter(f"another process is writing {path}", remedy="try again")
 
 
 def read_back_failed(path: str) -> Corrupt:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from neumann.backends.base import (
     Backend,
     Capabilities,
+    ConcurrentWriter,
     Entry,
     Stored,
     concurrent_writer,
@@ -112,8 +113,8 @@ class DirectoryBackend(Backend):
         for tries_left in reversed(range(_WRITE_TRIES)):
             try:
                 return self.replace(key, data, Stored(b""))
-            except Unavailable as error:
-                if not tries_left or not isinstance(error.__cause__, FileNotFoundError):
+            except ConcurrentWriter:
+                if not tries_left:
                     raise
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:

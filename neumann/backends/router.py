@@ -6,6 +6,7 @@ repository alike, and its messages name paths as the user typed them.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import threading
 from collections.abc import Iterable
@@ -14,6 +15,8 @@ from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import normalize, parse
 from neumann.env.doors import Disk, FileStat, ReadableFile
+from neumann.errors import AccessDenied, BadInput, WrongKey
+from neumann.format.names import ENCRYPTED, WAL
 
 
 class Backends:
@@ -23,6 +26,8 @@ class Backends:
         self.disk = disk
         self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token)}
         self._mounted: dict[str, Backend] = {}
+        self._encrypted: dict[str, tuple[str, Backend]] = {}
+        """For each open encrypted repository, its key file and the storage below the encryption."""
         self._listed: dict[str, dict[str, Entry]] = {}
         self._lock = threading.Lock()
 
@@ -32,9 +37,48 @@ class Backends:
         return backend.at(key)
 
     def repository(self, location: str, key_file: str = "") -> Backend:
-        """The backend of a repository."""
-        assert not key_file
+        """The backend of a repository. WrongKey unless `key_file` fits it: an encrypted repository needs its
+        key, and an unencrypted one takes none. From now on, reads by path below it are decrypted too."""
+        location = normalize(location)
+        opened_with, storage = self._encrypted.get(location) or ("", self.backend(location))
+        if not key_file:
+            if storage.list(ENCRYPTED, limit=1):
+                raise WrongKey(
+                    f"{location} is encrypted, and no encryption key file is set",
+                    remedy="give --encryption-key-file FILE, or set [backup] encryption_key_file",
+                )
+            if self._encrypted.pop(location, None):
+                self.mount(storage)
+        elif key_file != opened_with:
+            from neumann.backends.encrypted import EncryptedBackend  # cryptography is optional
+
+            self.mount(EncryptedBackend(storage, key_file))
+            self._encrypted[location] = key_file, storage
         return self.backend(location)
+
+    def archive(self, location: str, key_file: str = "", *, is_new: bool = True) -> Backend:
+        """The backend of a log directory, which may be `wal` in a repository. Without a key and `is_new`,
+        this makes no request: a segment goes only where its history file already is."""
+        parent, _, name = normalize(location).rpartition("/")
+        if name != WAL and key_file:
+            raise BadInput(
+                f"{location} is not the wal/ directory of a repository, so it cannot be encrypted",
+                remedy="name REPOSITORY/wal, or give --encryption-key-file '' to write clear text",
+            )
+        if key_file:
+            return self.repository(parent or "/", key_file).at(WAL)
+        if name == WAL and is_new and parent and not parent.endswith(":"):
+            with contextlib.suppress(AccessDenied, PermissionError):  # access may be limited to wal/
+                self.repository(parent)
+        return self.backend(location)
+
+    def change_key(self, location: str, key_file: str, new_key_file: str) -> None:
+        """Make a repository open with the first key in `new_key_file` instead of the current one."""
+        from neumann.backends.keys import Keyring
+
+        location = normalize(location)
+        _, storage = self._encrypted.get(location) or ("", self.backend(location))
+        Keyring(storage, key_file).change(new_key_file)
 
     def mount(self, backend: Backend) -> None:
         """Serve everything at and below the backend's location from it."""

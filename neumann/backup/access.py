@@ -16,12 +16,12 @@ _TOKEN_BYTES = 8
 
 
 @contextlib.contextmanager
-def opened(location: str) -> Iterator[tuple[Env, RepositoryFiles]]:
+def opened(location: str, key_file: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
     """The repository, and an Env that reaches it. An error of the operating system becomes StorageFailed."""
     backends = Backends(RealDisk())
     env = file_env(backends)
     try:
-        yield env, RepositoryFiles(backends, location, env.entropy.token(_TOKEN_BYTES))
+        yield env, RepositoryFiles(backends, location, env.entropy.token(_TOKEN_BYTES), key_file)
     except OSError as error:
         raise StorageFailed(f"{error.filename or location}: {error.strerror or error}") from error
     finally:

@@ -130,13 +130,17 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
     known = set(_log(target))
     left = [name.removesuffix(names.TEMPORARY) for name in known if name.endswith(names.TEMPORARY)]
     known -= {name.rpartition(".")[0] for name in left}
+    may_be_partial = target.backend.capabilities.exact_sizes  # only there can `cp` have written
     histories = [name for name in listed if names.parse_history(name) is not None]
     segments = [name for name in listed if names.parse_segment(name) is not None]
     return [
         name
         for name in histories + segments
         if name not in known
-        or size_of(source.files, f"{here}/{name}") != size_of(target.files, f"{there}/{name}")
+        or (
+            may_be_partial
+            and size_of(source.files, f"{here}/{name}") != size_of(target.files, f"{there}/{name}")
+        )
     ]
 
 

@@ -48,6 +48,7 @@ def create(
     on the node or comes back changed from the repository."""
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
     check_owner(repository, manifest)
+    repository.backend.probe(repair=True)
     remove_leftovers(repository, now_ns)
     begun = f"{manifest.snapshot_id}.{repository.token.hex()}"
     tables = [names.table_name(ref.digest) for ref in manifest.tables]

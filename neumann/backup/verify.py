@@ -30,6 +30,7 @@ from neumann.errors import (
     FormatTooNew,
     NeumannError,
     NotFound,
+    RefusedByState,
     WrongHistory,
 )
 from neumann.format import names
@@ -170,6 +171,10 @@ def _check_files(
             repository, report.backups, decode=decode, progress=progress
         )
     if scope.log:
+        try:
+            repository.backend.probe()  # both copies of the wrapped key, if it is encrypted
+        except (Corrupt, RefusedByState) as error:
+            report.problems.append(error)
         _check_log(env, repository, repository.source, scope, cluster, report)
     if scope.backups:
         catalog = report.log.catalog if report.log is not None else None

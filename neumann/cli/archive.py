@@ -206,7 +206,8 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
 
     With --wal-dir or --repo it also reads the file back from there, to the last byte. It exits 4 if the file
     is missing and 5 if it is damaged. It also exits 4 if a new machine could not restore to that point from
-    this place alone. Without them it trusts the exit code of archive_command.
+    this place alone. Without them it trusts the exit code of archive_command. With `protect`, it first tries
+    every operation on the repository with your credentials, and names a missing permission.
 
     A cluster that wal-replay --as-new-cluster has made archives nothing until you give --begin once.
     Configure a new place for its archive first. If the place belongs to another cluster, this exits 6 and
@@ -215,6 +216,9 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     named = bool(configured_repo(call, archive) or archive.wal_dir)
     found, window = None, None
     with places() as files:
+        repo = configured_repo(call, archive)
+        if repo and call.node.get("/admin/status").body["archive"].get("protect"):
+            files.repository(repo, call.key_file).check_access()  # first: it names a missing permission
         directory = find_source(call, files, archive).wal_directory if named else ""
         if begin and named:
             _check_no_other_cluster(call, files, directory)

@@ -43,6 +43,8 @@ class Call:
     ca_file: str | None
     timeout_s: float
     quiet: bool
+    key_option: str | None = None
+    """--encryption-key-file, on the commands that have it."""
 
     @property
     def as_json(self) -> bool:
@@ -119,6 +121,13 @@ class Call:
             return found
         return config.node.admin_listen, config.security.token_file
 
+    @property
+    def key_file(self) -> str:
+        """The repository's key file: --encryption-key-file, else the configured one, or ""."""
+        if self.key_option is not None:
+            return self.key_option and settings.absolute(self.key_option)
+        return self.config.backup.encryption_key_file if self.config is not None else ""
+
     def data_dir(self, given: str | None) -> str:
         """The absolute data directory: --data-dir, else the configured one."""
         if given is not None:
@@ -185,6 +194,13 @@ _COMMON: tuple[Callable[[Any], Any], ...] = (
     click.option("--quiet", is_flag=True, help="Print only the result."),
 )
 
+key_option = click.option(
+    "--encryption-key-file",
+    "key_option",
+    metavar="FILE",
+    help="Key of an encrypted repository; '' for none. Default: [backup] encryption_key_file.",
+)
+
 
 class _Verb(click.Command):
     """A command for which `-5` is a value and no option."""
@@ -216,7 +232,7 @@ def verb(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click
     def make(function: Callable[..., None]) -> list[click.Command]:
         @functools.wraps(function)
         def run(**options: Any) -> None:
-            common = {field.name: options.pop(field.name) for field in fields(Call)}
+            common = {field.name: options.pop(field.name, None) for field in fields(Call)}
             function(Call(**common), **options)
 
         for option in reversed(_COMMON):

@@ -20,9 +20,9 @@ import click
 from neumann.backends.location import resolve
 from neumann.backends.router import Backends
 from neumann.cli import settings
-from neumann.cli.call import Call
+from neumann.cli.call import Call, key_option
 from neumann.config import Config, NodeConfig
-from neumann.env import Env, Files
+from neumann.env import Env
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.owner import check_links, give_to_owner
@@ -44,6 +44,7 @@ _ARCHIVE_OPTIONS = (
     ),
     click.option("--wal-dir", metavar="W", help="Archive of the log."),
     click.option("--snapshot-dir", metavar="S", help="Published snapshots, with --wal-dir."),
+    key_option,
 )
 _TARGET_OPTIONS = (
     click.option(
@@ -107,7 +108,7 @@ def local(path: str | None) -> str:
 
 
 _OF_ARCHIVES = re.compile(
-    r"wal|snapshots|tables|records|raft|store|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
+    r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
 """What may be in a place that is read. A person may keep other things beside it."""
 
@@ -169,17 +170,20 @@ def configured_repo(call: Call, archive: ArchiveOptions) -> str:
     return place_name(call.config.backup.repo)
 
 
-def find_source(call: Call, files: Files, archive: ArchiveOptions) -> Source:
+def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
     """The directories of an archive. BadInput or NotFound if they are none."""
     from neumann.archive.sources import source
 
     repo, wal_dir, snapshot_dir = configured_repo(call, archive), archive.wal_dir, archive.snapshot_dir
+    if repo:
+        files.repository(repo, call.key_file)
     return source(files, repo=repo, wal_dir=local(wal_dir), snapshot_dir=local(snapshot_dir))
 
 
-repo_option = click.option(
-    "--repo", metavar="R", help="Repository: DIR, HOST:PATH or s3://BUCKET/... Default: the configured one."
-)
+def repo_option(function: Any) -> Any:
+    """Add --repo and --encryption-key-file."""
+    text = "Repository: DIR, HOST:PATH or s3://BUCKET/... Default: the configured one."
+    return click.option("--repo", metavar="R", help=text)(key_option(function))
 
 
 @contextlib.contextmanager
@@ -192,7 +196,7 @@ def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
     if not name:
         raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
     with places() as files:
-        yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES))
+        yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES), call.key_file)
 
 
 @contextlib.contextmanager

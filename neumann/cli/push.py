@@ -1,38 +1,39 @@
 """wal-push: copies one segment to an archive, as an archive_command. It needs no server.
 
-It runs once for each segment. The copy takes a fiftieth of the time in which Python starts, so this file
-imports as little as it can.
+It runs once for each segment, and Python's start takes most of its time, so this file imports little.
 """
 
 from __future__ import annotations
 
+import contextlib
+
 import click
 
-from neumann.archive.push import check_may_begin, push
+from neumann.archive.push import push_to
+from neumann.backends.location import resolve
+from neumann.backends.router import Backends
 from neumann.cli import settings
-from neumann.cli.call import Call, verb
-from neumann.cli.directories import place_name, places
+from neumann.cli.call import Call, key_option, verb
+from neumann.env.disk import RealDisk
 
 
 @verb("wal-push")
 @click.argument("path", metavar="PATH")
 @click.argument("dest", metavar="DEST")
-@click.option("--create", is_flag=True, help="Allow that an archive begins in DEST with this history file.")
-@click.option("--begin", is_flag=True, help="Make DEST if it is missing and this cluster's first archive.")
+@click.option("--create", is_flag=True, help="Allow this history file to start an archive in DEST.")
+@click.option("--begin", is_flag=True, help="Create DEST if it is missing and this cluster's first archive.")
+@key_option
 def wal_push(call: Call, path: str, dest: str, create: bool, begin: bool) -> None:
     """Archive a segment or history file in DEST. Exits 0 when it is there, complete and durable.
 
     Use it as archive_command = "neumann-admin wal-push %p DEST". DEST is a directory, HOST:PATH (ssh) or
-    s3://BUCKET/PREFIX. If DEST has the same bytes already, that is success. The part that a killed copy has
-    left is replaced. Other bytes under the name, and the archive of another cluster, are refused.
+    s3://BUCKET/PREFIX. An identical file in DEST is a success, and a truncated one is replaced. Different
+    bytes, and the archive of another cluster, are refused. To encrypt, give --encryption-key-file
+    explicitly, with REPOSITORY/wal as DEST.
     """
-    path, dest = settings.absolute(path), place_name(dest)
-    with places() as files:
-        target = files.backend(dest)
-        if (begin or create) and target.capabilities.directories and not target.exists(""):
-            check_may_begin(files.disk, path, dest, create=create)
-            target.make_directory()
-        target.probe()
-        pushed = push(files.disk, path, target, create=create)
-    body = {"name": pushed.name, "bytes": pushed.bytes, "did": pushed.did}
-    call.show(body, lambda: f"{pushed.name}  {pushed.bytes:,} bytes  {pushed.did}")
+    key_file = call.key_file if call.key_option else ""  # an archive_command reads no configuration
+    with contextlib.closing(Backends(RealDisk())) as backends:
+        pushed = push_to(
+            backends, settings.absolute(path), resolve(dest), key_file, create=create, begin=begin
+        )
+    call.show(pushed._asdict(), lambda: f"{pushed.name}  {pushed.bytes:,} bytes  {pushed.did}")

@@ -11,7 +11,7 @@ import click
 from neumann.archive.receive import Closer, ReceiverLag, receive
 from neumann.backends.base import Backend
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, key_option, verb
 from neumann.cli.directories import place_name, places
 from neumann.env.clock import RealClock
 from neumann.env.lane import RealLane
@@ -32,6 +32,7 @@ _SECOND_NS = 1_000_000_000
     help="Seconds between lines on the lag. 0: only at the end.",
 )
 @click.option("--once", is_flag=True, help="Write what is committed now, then exit. For a timer.")
+@key_option
 def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> None:
     """Write the log to DEST as it commits, until it is interrupted.
 
@@ -48,8 +49,10 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     if not addresses:
         raise Unavailable("that node knows no members", remedy="ask another with --admin")
     with places() as files:
-        target = closing = files.backend(place_name(dest))
-        target.probe()
+        target = closing = files.archive(place_name(dest), call.key_file)
+        target.probe(repair=True)
+        if call.key_file:
+            target.make_directory()
         status = _Status(call, round(status_interval * _SECOND_NS))
         asyncio.run(_receive(call, addresses, target, closing, status, once))
         status.show()

@@ -18,6 +18,10 @@ def check_files(config: Config) -> None:
     certificates = load(RealDisk(), config).certificates
     if config.node.others:
         check_fit_for_peers(certificates, config)
+    if config.backup.encryption_key_file:
+        from neumann.backends.keys import read_key_file  # cryptography is optional
+
+        read_key_file(config.backup.encryption_key_file)
 
 
 def careless(config: Config) -> list[str]:
@@ -32,7 +36,7 @@ def careless(config: Config) -> list[str]:
             who = f"whoever reaches port {' or '.join(open_ports)}"
             text = "can read, write and administer this cluster; docs/guides/security.md closes it"
             found.append(f"insecure = true: {who} {text}")
-    for path in filter(None, (own.token_file, own.tls_key_file)):
+    for path in filter(None, (own.token_file, own.tls_key_file, config.backup.encryption_key_file)):
         with contextlib.suppress(OSError):  # check_files says that it can't be read
             if os.stat(path).st_mode & 0o077:
                 found.append(f"other users can read {path}: chmod 600 {path}")

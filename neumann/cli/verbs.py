@@ -81,6 +81,8 @@ HEADINGS: dict[str, dict[str, str]] = {
         "backup-copy": "neumann-admin backup-copy offsite:/backups/neumann",
         "expire": "neumann-admin expire --confirm",
         "timeline-retire": "neumann-admin timeline-retire 2-51d0 --repo /mnt/backup",
+        "key-create": "neumann-admin key-create /etc/neumann/backup.key",
+        "key-change": "neumann-admin key-change new.key --encryption-key-file old.key",
     },
     "Recovery": {
         "wal-replay": "neumann-admin wal-replay --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run",
@@ -122,6 +124,8 @@ _MODULES = {
     "backup-copy": "neumann.cli.backups.retention",
     "expire": "neumann.cli.backups.retention",
     "timeline-retire": "neumann.cli.backups.retention",
+    "key-create": "neumann.cli.backups.keys",
+    "key-change": "neumann.cli.backups.keys",
     "Recovery": "neumann.cli.recovery",
     "wal-replay": "neumann.cli.replay",
     "backup-restore": "neumann.cli.replay",

@@ -9,7 +9,7 @@ from neumann.backends.location import resolve
 from neumann.backup.access import opened
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
-from neumann.env.owner import PathLike, path_text
+from neumann.env.owner import PathLike, absolute_path, path_text
 from neumann.env.threads import Bridge
 from neumann.progress import Progress
 
@@ -17,14 +17,14 @@ Operation = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[st
 
 
 async def back_up(
-    operation: Operation, repository: PathLike, name: str, progress: Progress | None
+    operation: Operation, repository: PathLike, name: str, key_file: PathLike, progress: Progress | None
 ) -> BackupResult:
     """A cancelled backup leaves what a killed one does: files that the next backup reuses or removes."""
     location, bridge = resolve(path_text(repository)), Bridge()
     cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
 
     def work() -> BackupResult:
-        with opened(location) as (env, files):
+        with opened(location, absolute_path(key_file) if key_file else "") as (env, files):
             return take_backup(files, cluster, env.clock, name=name, progress=progress)
 
     return await bridge.run(work)

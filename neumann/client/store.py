@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 class Store(Watchable):
     """Rows, watches and locks. Methods raise the classes of `neumann.errors`."""
 
+    _key_file = ""
+    """The configured `encryption_key_file`."""
+
     def lock(
         self, name: str, *, ttl: float = 10.0, wait_s: float | None = None
     ) -> AbstractAsyncContextManager[Held]:
@@ -33,15 +36,22 @@ class Store(Watchable):
         return hold(self, name, ttl, wait_s)
 
     async def backup(
-        self, repository: PathLike, *, name: str = "", progress: Progress | None = None
+        self,
+        repository: PathLike,
+        *,
+        name: str = "",
+        encryption_key_file: PathLike | None = None,
+        progress: Progress | None = None,
     ) -> BackupResult:
         """Back up the current state to an existing directory, to `host:path` or to `s3://bucket/prefix`.
 
         Writes continue. Only table files that the repository lacks are copied. `progress` is called from
-        another thread with (bytes copied, bytes to copy). See `neumann.Repository` for restores."""
+        another thread with (bytes copied, bytes to copy). See `neumann.Repository` for restores.
+        `encryption_key_file` defaults to the one that `neumann.open` was given; "" means no encryption."""
         from neumann.client.backup import back_up  # a store that takes no backup starts faster
 
-        return await back_up(self._operation, repository, text("name", name), progress)
+        key_file = self._key_file if encryption_key_file is None else encryption_key_file
+        return await back_up(self._operation, repository, text("name", name), key_file, progress)
 
     @abstractmethod
     async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:

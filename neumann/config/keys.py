@@ -258,6 +258,9 @@ class BackupConfig:
     repo: str = setting(
         "", "directory, host:path or s3:// for commands without --repo; default: `protect`", reload=True
     )
+    encryption_key_file: str = setting(
+        "", "file from `neumann-admin key-create` with which the repository is encrypted", reload=True
+    )
     keep_snapshot_days: int = setting(7, "days for which `expire` keeps every backup", reload=True)
     keep_full_days: int = setting(
         30, "days of which every moment can be restored; for one backup a day", reload=True

@@ -257,6 +257,15 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
             "archives the log by itself, and [wal] archive_command is set too",
             "remove archive_command; to go on with the archive X/wal that it fills, set protect to X",
         )
+    command = config.wal.archive_command
+    if config.backup.encryption_key_file and command and "--encryption-key-file" not in command:
+        raise refusal(
+            places["backup", "encryption_key_file"],
+            "backup",
+            "encryption_key_file",
+            "is set, but [wal] archive_command would archive the log in clear text",
+            "use protect instead, or neumann-admin wal-push --encryption-key-file FILE %p REPOSITORY/wal",
+        )
     return config
 
 

@@ -261,7 +261,9 @@ class Host:
         if not place:
             return None
         try:
-            if not any(self.env.backends.list(f"{place}/{each}") for each in (names.WAL, names.SNAPSHOTS)):
+            roots = place, f"{place}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
+            paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
+            if not any(map(self.env.backends.list, paths)):
                 return None
         except (Unavailable, OSError) as error:
             return Decision(Action.WAIT, f"{place} may have backups, and can't be read: {error}", "see why")

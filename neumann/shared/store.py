@@ -32,6 +32,7 @@ class SharedStore(Client):
         self._data_dir = options.config.node.data_dir
         super().__init__([local.SCHEME + self._data_dir], options.timeout_s)
         self._options = options
+        self._key_file = options.config.backup.encryption_key_file
         self._claim = _claim(options)
         self._attachment: Attachment | None = None
         self._reattached: dict[Attachment, Attachment] = {}

@@ -7,12 +7,13 @@ import uuid
 
 import pytest
 
+from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from tests import distant
 from tests.backends.memory import FILE_SYSTEM, MemoryBackend
 
-KINDS = ["directory", "ssh", "s3", "memory", "memory with links"]
+KINDS = ["directory", "ssh", "s3", "memory", "memory with links", "directory, encrypted", "s3, encrypted"]
 
 
 @pytest.fixture
@@ -21,9 +22,16 @@ def backends():
         yield made
 
 
+@pytest.fixture
+def key_file(tmp_path):
+    create_key_file(str(tmp_path / "key"))
+    return str(tmp_path / "key")
+
+
 @pytest.fixture(params=KINDS)
-def backend(request, backends, tmp_path, monkeypatch):
-    kind, location = request.param, str(tmp_path / "repo")
+def backend(request, backends, key_file, tmp_path, monkeypatch):
+    kind, _, encrypted = request.param.partition(", ")
+    location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
     if kind in ("ssh", "s3"):
         for name, value in request.getfixturevalue("host" if kind == "ssh" else "bucket").environ.items():
@@ -33,4 +41,4 @@ def backend(request, backends, tmp_path, monkeypatch):
         backends.mount(MemoryBackend(location))
     elif kind == "memory with links":
         backends.mount(MemoryBackend(location, capabilities=FILE_SYSTEM))
-    return backends.repository(location)
+    return backends.repository(location, key_file if encrypted else "")

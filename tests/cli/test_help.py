@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from neumann.backends.router import Backends
 from neumann.checks.directory import verify_directory
 from neumann.cli import output
 from neumann.cli.verbs import COMPLETION_VARIABLE, HEADINGS, group
@@ -69,6 +70,9 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     if name == "backup-copy":
         (scratch / "copy").mkdir()
         shutil.copytree(server.archive, scratch / "repo/wal")
+    if name == "key-change":
+        (scratch / "sealed").mkdir()
+        Backends(RealDisk()).repository(f"{scratch}/sealed", f"{scratch}/key").write("records/any", b"")
     if name == "backup-delete":
         shutil.copytree(scratch / "snapshots", scratch / "deleted/snapshots")
     exported = scratch / "exported"
@@ -100,6 +104,14 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "import": [exported],
         "init-cluster": ["--bootstrap", "--yes", "--data-dir", scratch / "i", "--node-id", "x"],
         "inspect": [segment],
+        "key-change": [
+            scratch / "key",
+            "--repo",
+            scratch / "sealed",
+            "--encryption-key-file",
+            scratch / "key",
+        ],
+        "key-create": [scratch / "key"],
         "leader-transfer": ["--to", "n1"],
         "member-add": ["n9=127.0.0.1:9"],
         "member-promote": ["n9"],

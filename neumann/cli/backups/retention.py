@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -188,15 +189,18 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
 @verb("backup-copy")
 @click.argument("target", metavar="R2")
 @repo_option
-def backup_copy(call: Call, target: str, repo: str | None) -> None:
+@click.option("--target-key-file", metavar="FILE", help="Key of R2; '' for none. Default: the same key.")
+def backup_copy(call: Call, target: str, repo: str | None, target_key_file: str | None) -> None:
     """Copy the repository to a second location, transferring only what is missing there.
 
     Every byte is verified in transit. Exits 5 if something is corrupt and was not copied. Nothing expires at
-    R2 until you run `expire --repo R2`.
+    R2 until you run `expire --repo R2`. To make an encrypted copy of an unencrypted repository, give
+    --target-key-file.
     """
+    for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
         open_repository(call, repo) as source,
-        open_repository(call, local(target)) as other,
+        open_repository(for_target, local(target)) as other,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
         done = copy(source, other, time.time_ns, advance)

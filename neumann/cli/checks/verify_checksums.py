@@ -23,7 +23,7 @@ from neumann.checks.state import (
 )
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, key_option, verb
 from neumann.cli.directories import (
     local,
     open_repository,
@@ -50,6 +50,7 @@ _INTACT = "no corruption found"
     "--snapshot", "snapshot_dir", metavar="DIR", help="One published snapshot: DIR, HOST:PATH or s3://..."
 )
 @click.option("--repo", metavar="R", help="The log and all snapshots of a repository.")
+@key_option
 @click.option(
     "--content", is_flag=True, help="Also read all rows, and print their number and content digest."
 )

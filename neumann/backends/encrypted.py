@@ -1,0 +1,312 @@
+"""Encrypts, authenticates and compresses the objects of another backend. See docs/internals/format.md.
+
+Callers use the usual keys. The objects are stored below `encrypted/`, where older releases do not look.
+
+An object is a header with a random salt, followed by chunks of AES-256-GCM. Its key is derived with HKDF from
+the data key, the salt and its identity, so it cannot be read under another name. The nonce is the number of
+the chunk and a flag for the last one (the STREAM construction, as in age and Tink), so chunks cannot be
+reordered or cut off. Chunks have a fixed size, which allows reads at any offset.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Callable, Iterable
+
+import lz4.frame
+
+from neumann.backends.base import Backend, Entry, Stored, Upload
+from neumann.backends.keys import Keyring
+from neumann.env.doors import ReadableFile
+from neumann.errors import ColdObject, Corrupt
+from neumann.format import names
+
+# isort: split
+# keys.py has already reported it if cryptography is missing.
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+CHUNK_BYTES = 64 * 1024
+_MAGIC = b"NMNENC01"
+_HEADER_BYTES = len(_MAGIC) + 32
+_TAG_BYTES = 16
+_SEALED_BYTES = CHUNK_BYTES + _TAG_BYTES
+_FIRST_READ_CHUNKS = 4
+"""The first read of an object fetches this many chunks, so a typical segment takes one request."""
+
+
+class EncryptedBackend(Backend):
+    """See the module. `storage` is rooted at the repository."""
+
+    def __init__(self, storage: Backend, key_file: str) -> None:
+        super().__init__(storage.location)
+        self.capabilities = storage.capabilities._replace(append=False, exact_sizes=False)
+        self.keyring = Keyring(storage, key_file)
+        self._storage = storage
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def probe(self, *, repair: bool = False) -> None:
+        self._storage.probe()
+        self.keyring.check(repair=repair)
+
+    def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
+        if self._name(key):
+            return self._storage.list(self._stored(key), after=after, limit=limit)
+        found = self._storage.list(names.ENCRYPTED, after=after)
+        return dict([item for item in found.items() if not item[0].startswith("key.")][:limit])
+
+    def stat(self, key: str) -> Entry:
+        return self._storage.stat(self._stored(key) if self._name(key) else "")
+
+    def read(self, key: str) -> Stored | None:
+        found = self._storage.read(self._stored(key))
+        if found is None:
+            return None
+        file = self._reader(key, _Bytes(found.data))
+        return Stored(file.pread(file.size(), 0), found.tag)
+
+    def read_range(self, key: str, offset: int, length: int) -> bytes:
+        file = self.open(key)
+        try:
+            return file.pread(length, offset)
+        finally:
+            file.close()
+
+    def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        return self._reader(key, self._storage.open(self._stored(key), entry))
+
+    def cold_error(self, keys: Iterable[str]) -> ColdObject:
+        return self._storage.cold_error(map(self._stored, keys))
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    def create(self, key: str, data: bytes) -> None:
+        self._storage.create(self._stored(key), self._seal(key, data))
+
+    def write(self, key: str, data: bytes) -> None:
+        self._storage.write(self._stored(key), self._seal(key, data))
+
+    def replace(self, key: str, data: bytes, old: Stored) -> None:
+        self._storage.replace(self._stored(key), self._seal(key, data), old)
+
+    def append(self, key: str, data: bytes, offset: int) -> None:
+        if self._storage.capabilities.append:  # a torn append would look like tampering
+            super().append(key, data, offset)
+        else:
+            self._storage.append(self._stored(key), self._seal(key, data), offset)
+
+    def upload(self, key: str) -> Upload:
+        assert not self._is_compressed(key), "the log is written in one piece"
+        sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
+        return _Upload(self._storage.upload(self._stored(key)), sealer, lambda file: self._reader(key, file))
+
+    def link(self, source: str, key: str) -> None:
+        assert self._identity(source) == self._identity(key)
+        self._storage.link(self._stored(source), self._stored(key))
+
+    def sync(self, key: str) -> bool:
+        return self._storage.sync(self._stored(key))
+
+    def remove(self, key: str) -> None:
+        self._storage.remove(self._stored(key))
+
+    def remove_all(self, keys: Iterable[str]) -> None:
+        self._storage.remove_all(map(self._stored, keys))
+
+    def make_directory(self, key: str = "") -> None:
+        if not key:
+            self._storage.make_directory()
+        if self._name(key):
+            self._storage.make_directory(self._stored(key))
+
+    def remove_directory(self, key: str) -> None:
+        self._storage.remove_directory(self._stored(key))
+
+    def abort_uploads(self, begun_before_ns: int) -> None:
+        self._storage.abort_uploads(begun_before_ns)
+
+    def check_access(self) -> None:
+        self.keyring.for_writing()
+        self.probe()
+        self._storage.at(names.ENCRYPTED).check_access()
+
+    # --- names -----------------------------------------------------------------------------------
+
+    def _name(self, key: str) -> str:
+        """The key relative to the repository, whichever directory this view is rooted at."""
+        return self.path(key)[len(self._storage.location) :].lstrip("/")
+
+    def _stored(self, key: str) -> str:
+        return f"{names.ENCRYPTED}/{self._name(key)}"
+
+    def _identity(self, key: str) -> str:
+        """A table file is named by its digest, and may be linked into any backup."""
+        name = self._name(key)
+        return posixpath.basename(name) if names.parse_table(posixpath.basename(name)) else name
+
+    def _is_compressed(self, key: str) -> bool:
+        """The blocks of table files are compressed already."""
+        return self._name(key).startswith(f"{names.WAL}/")
+
+    def _seal(self, key: str, data: bytes) -> bytes:
+        sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
+        return sealer.update(lz4.frame.compress(data) if self._is_compressed(key) else data) + sealer.finish()
+
+    def _reader(self, key: str, stored: ReadableFile) -> ReadableFile:
+        try:
+            data_key = self.keyring.for_reading()
+        except BaseException:
+            stored.close()
+            raise
+        file = _Decrypted(stored, data_key, self._identity(key), self._storage.path(self._stored(key)))
+        return _Decompressed(file) if self._is_compressed(key) else file
+
+
+def _cipher(data_key: bytes, header: bytes, identity: str) -> AESGCM:
+    return AESGCM(HKDF(SHA256(), 32, salt=header, info=os.fsencode(identity)).derive(data_key))
+
+
+def _nonce(number: int, is_last: bool) -> bytes:
+    return number.to_bytes(11) + bytes([is_last])
+
+
+class _Sealer:
+    """Encrypts one object. Only its last chunk is shorter than CHUNK_BYTES, and that one may be empty."""
+
+    def __init__(self, data_key: bytes, identity: str) -> None:
+        self._header = _MAGIC + os.urandom(_HEADER_BYTES - len(_MAGIC))
+        self._cipher = _cipher(data_key, self._header, identity)
+        self._held = b""
+        self._count = 0
+
+    def update(self, data: bytes) -> bytes:
+        data = self._held + data
+        end = len(data) - len(data) % CHUNK_BYTES
+        self._held = data[end:]
+        return b"".join(self._seal(data[at : at + CHUNK_BYTES]) for at in range(0, end, CHUNK_BYTES))
+
+    def finish(self) -> bytes:
+        return self._seal(self._held)
+
+    def _seal(self, chunk: bytes) -> bytes:
+        sealed = self._cipher.encrypt(_nonce(self._count, len(chunk) < CHUNK_BYTES), chunk, None)
+        self._count += 1
+        return self._header + sealed if self._count == 1 else sealed
+
+
+class _Upload:
+    def __init__(self, upload: Upload, sealer: _Sealer, reader: Callable[[ReadableFile], ReadableFile]):
+        self._upload = upload
+        self._sealer = sealer
+        self._reader = reader
+
+    def write(self, data: bytes) -> None:
+        if sealed := self._sealer.update(data):
+            self._upload.write(sealed)
+
+    def commit(self, verify: Callable[[ReadableFile], None]) -> None:
+        self._upload.write(self._sealer.finish())
+        self._upload.commit(lambda stored: verify(self._reader(stored)))
+
+    def abort(self) -> None:
+        self._upload.abort()
+
+
+class _Decrypted:
+    """The content of a stored object. Corrupt if any chunk that a read touches fails authentication."""
+
+    def __init__(self, stored: ReadableFile, data_key: bytes, identity: str, path: str) -> None:
+        self._stored = stored
+        self._data_key = data_key
+        self._identity = identity
+        self._path = path
+        self._last, self._last_bytes = divmod(stored.size() - _HEADER_BYTES, _SEALED_BYTES)
+        self._cipher: AESGCM | None = None
+        self._held: dict[int, bytes] = {}
+
+    def size(self) -> int:
+        if self._last < 0 or self._last_bytes < _TAG_BYTES:
+            raise self._corrupt()
+        return self._last * CHUNK_BYTES + self._last_bytes - _TAG_BYTES
+
+    def pread(self, length: int, offset: int) -> bytes:
+        """A read that reaches the end includes the last chunk, which proves where the end is."""
+        end = min(offset + length, self.size())
+        first = min(offset, end) // CHUNK_BYTES
+        last = self._last if end == self.size() else max(first, (end - 1) // CHUNK_BYTES)
+        if self._cipher is None:
+            self._fetch(0, _FIRST_READ_CHUNKS - 1 if first else max(last, _FIRST_READ_CHUNKS - 1))
+        chunks = []
+        for number in range(first, last + 1):
+            if number not in self._held:
+                self._fetch(number, last)
+            chunks.append(self._held[number])
+        self._held = self._held if len(self._held) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
+        return b"".join(chunks)[offset - first * CHUNK_BYTES : end - first * CHUNK_BYTES]
+
+    def close(self) -> None:
+        self._stored.close()
+
+    def _fetch(self, first: int, last: int) -> None:
+        last = min(last, self._last)
+        begin = 0 if self._cipher is None else _HEADER_BYTES + first * _SEALED_BYTES
+        data = memoryview(self._stored.pread(_HEADER_BYTES + (last + 1) * _SEALED_BYTES - begin, begin))
+        if self._cipher is None:
+            self._cipher = _cipher(self._data_key, bytes(data[:_HEADER_BYTES]), self._identity)
+            data = data[_HEADER_BYTES:]
+        self._held = {}
+        for number in range(first, last + 1):
+            sealed = bytes(data[(number - first) * _SEALED_BYTES :][:_SEALED_BYTES])
+            try:
+                self._held[number] = self._cipher.decrypt(_nonce(number, number == self._last), sealed, None)
+            except InvalidTag:
+                raise self._corrupt() from None
+
+    def _corrupt(self) -> Corrupt:
+        return Corrupt(
+            f"{self._path} fails authentication: it was changed, truncated or stored under another name",
+            remedy="restore it from another copy, or take a new backup",
+            detail={"path": self._path},
+        )
+
+
+class _Decompressed:
+    """An lz4 frame. Its size and its beginning come from the first chunks; other reads need all of it."""
+
+    def __init__(self, file: _Decrypted) -> None:
+        self._file = file
+        self._size: int | None = None
+        self._data = b""
+
+    def size(self) -> int:
+        if self._size is None:
+            first = self._file.pread(2 * CHUNK_BYTES, 0)
+            self._size = int(lz4.frame.get_frame_info(first)["content_size"])
+            self._data = lz4.frame.LZ4FrameDecompressor().decompress(first, CHUNK_BYTES)
+        return self._size
+
+    def pread(self, length: int, offset: int) -> bytes:
+        if min(offset + length, self.size()) > len(self._data):
+            self._data = lz4.frame.decompress(self._file.pread(self._file.size(), 0))
+        return self._data[offset : offset + length]
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class _Bytes:
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def size(self) -> int:
+        return len(self._data)
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._data[offset : offset + length]
+
+    def close(self) -> None:
+        """Nothing is open."""

@@ -1,0 +1,204 @@
+"""The keys of an encrypted repository.
+
+A random data key encrypts the objects. The repository stores it twice, wrapped with the user's key (AES Key
+Wrap, RFC 3394). Changing the user's key therefore rewrites only these two small objects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+
+from neumann.backends.base import Backend, ConcurrentWriter
+from neumann.errors import (
+    BadInput,
+    ConfigError,
+    Corrupt,
+    FormatTooNew,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    WrongKey,
+)
+from neumann.format import names
+from neumann.format.checksum import crc32c
+
+try:
+    from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+except ModuleNotFoundError as error:
+    raise NeumannError("cryptography is not installed", remedy="pip install 'neumann[encryption]'") from error
+
+COPIES = f"{names.ENCRYPTED}/key.1", f"{names.ENCRYPTED}/key.2"
+_MAGIC = b"NMNKEY01"
+_KEY_BYTES = 32
+_CREATE_TRIES = 3
+_KEY_LINE = re.compile(r"neumann-key-([0-9a-f]{64})")
+_FILE_BYTES_MAX = 64 * 1024
+
+
+def create_key_file(path: str) -> None:
+    """Write a new random key that only its owner can read. An existing file is never replaced."""
+    try:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as file:
+            try:
+                file.write(f"neumann-key-{os.urandom(_KEY_BYTES).hex()}\n")
+                file.flush()
+                os.fsync(file.fileno())
+            except OSError:
+                os.unlink(path)
+                raise
+        directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+    except FileExistsError as error:
+        remedy = "name another file: backups may depend on this one"
+        raise RefusedByState(f"{path} already exists", remedy=remedy) from error
+    except OSError as error:
+        raise BadInput(f"cannot write {path}: {error.strerror}") from error
+
+
+def read_key_file(path: str) -> list[bytes]:
+    """The keys in a file, one per line. Any of them opens a repository; the first one wraps a data key."""
+    try:
+        with open(path, "rb") as file:
+            text = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", errors="replace")
+    except OSError as error:
+        # A key that was given in place of its file must not reach a log.
+        shown = _KEY_LINE.sub("neumann-key-...", path)
+        raise ConfigError(f"cannot read the encryption key file {shown}: {error.strerror}") from None
+    lines = [line.strip() for line in text.splitlines()]
+    found = [_KEY_LINE.fullmatch(line) for line in lines if line and not line.startswith("#")]
+    if not found or not all(found):
+        raise ConfigError(
+            f"{path} is not an encryption key file", remedy="use the file that neumann-admin key-create wrote"
+        )
+    return [bytes.fromhex(match[1]) for match in found if match]
+
+
+class Keyring:
+    """The data key of the repository in `storage`. A wrong key file is refused when this is constructed."""
+
+    def __init__(self, storage: Backend, key_file: str) -> None:
+        self._storage = storage
+        self._key_file = key_file
+        self._creating = threading.Lock()
+        self._known = self._load()
+        """The data key and its wrapped form; None while the repository is empty."""
+
+    def for_reading(self) -> bytes:
+        """The data key, for an object that exists."""
+        self._known = self._known or self._load()
+        if self._known is None:
+            raise self._lost()
+        return self._known[0]
+
+    def for_writing(self) -> bytes:
+        """The data key. The first write to an empty repository creates it."""
+        with self._creating:
+            for tries_left in reversed(range(_CREATE_TRIES)):
+                self._known = self._known or self._load()
+                if self._known is not None:
+                    break
+                wrapped = _wrap(read_key_file(self._key_file)[0], os.urandom(_KEY_BYTES))
+                try:
+                    self._storage.create(COPIES[0], wrapped)
+                    self.check(repair=True)
+                except (FileExistsError, ConcurrentWriter):
+                    # Concurrent writers all use the first one's key.
+                    if not tries_left:
+                        raise
+        return self.for_reading()
+
+    def check(self, *, repair: bool) -> None:
+        """Check both copies. With `repair`, rewrite a missing or corrupt one, from memory if both are."""
+        copies = {name: self._read(name) for name in COPIES}
+        intact = [copy for copy in copies.values() if copy]
+        before = self._known
+        self._known = self._unwrap(intact) if intact else before or self._load()
+        if self._known is None:
+            return
+        if before is not None and before[0] != self._known[0]:
+            raise Corrupt(
+                f"the data key of {self._storage.location} was replaced, so earlier objects cannot be read",
+                remedy="take a new backup",
+            )
+        if len(set(intact)) > 1 and not repair:  # writers can go on: either key works
+            raise RefusedByState(
+                f"a key change of {self._storage.location} is not finished",
+                remedy="if it is not running, repeat neumann-admin key-change",
+            )
+        for name in (name for name, copy in copies.items() if not copy):
+            if not repair:
+                raise Corrupt(
+                    f"{self._storage.path(name)}, a copy of the wrapped data key, is missing or corrupt",
+                    remedy=f"the next backup repairs it; or copy the other one of {' and '.join(COPIES)}",
+                    detail={"path": self._storage.path(name)},
+                )
+            self._storage.write(name, self._known[1])
+
+    def change(self, new_key_file: str) -> None:
+        """Wrap the data key with another key. If this is interrupted, either key opens the repository."""
+        new = read_key_file(new_key_file)[0]
+        if self._known is None:
+            raise NotFound(f"{self._storage.location} is empty", remedy="use the new key from the start")
+        for name in COPIES:
+            self._storage.write(name, _wrap(new, self._known[0]))
+            if self._read(name) != _wrap(new, self._known[0]):
+                raise Corrupt(
+                    f"{self._storage.path(name)} was not stored", remedy="keep both keys; try again"
+                )
+
+    def _load(self) -> tuple[bytes, bytes] | None:
+        # Objects first: a writer creates the key before them, so the key of any listed object is found.
+        directories = [name for name in self._storage.list(names.ENCRYPTED) if not name.startswith("key.")]
+        if intact := [copy for name in COPIES if (copy := self._read(name))]:
+            return self._unwrap(intact)
+        if any(self._storage.list(f"{names.ENCRYPTED}/{name}", limit=1) for name in directories):
+            raise self._lost()
+        if any(self._storage.exists(name) for name in COPIES) and not self._read(COPIES[0]):
+            raise self._lost()
+        if any(self._storage.list(name, limit=1) for name in (names.WAL, names.SNAPSHOTS, names.TABLES)):
+            raise WrongKey(
+                f"{self._storage.location} is not encrypted, but an encryption key file is set",
+                remedy="give --encryption-key-file ''; backup-copy --target-key-file makes an encrypted copy",
+            )
+        return None
+
+    def _read(self, name: str) -> bytes:
+        """One copy; empty if it is missing or corrupt."""
+        found = self._storage.read(name)
+        data = found.data if found is not None else b""
+        if len(data) <= len(_MAGIC) or _with_checksum(data[:-4]) != data:
+            return b""
+        if not data.startswith(_MAGIC):
+            raise FormatTooNew(f"{self._storage.path(name)} has an unknown format", remedy="upgrade neumann")
+        return data
+
+    def _unwrap(self, copies: list[bytes]) -> tuple[bytes, bytes]:
+        for key in read_key_file(self._key_file):  # read each time, so that a key change needs no restart
+            for copy in copies:
+                with contextlib.suppress(InvalidUnwrap):
+                    return aes_key_unwrap(key, copy[len(_MAGIC) : -4]), copy
+        raise WrongKey(
+            f"{self._key_file} is the wrong encryption key for {self._storage.location}",
+            remedy="use the key file with which the repository was created, or to which it was changed",
+        )
+
+    def _lost(self) -> Corrupt:
+        return Corrupt(
+            f"both copies of the wrapped data key of {self._storage.location} are missing or corrupt",
+            remedy=f"restore {COPIES[0]} from an older version or a mirror, or start a new repository",
+        )
+
+
+def _wrap(key: bytes, data_key: bytes) -> bytes:
+    return _with_checksum(_MAGIC + aes_key_wrap(key, data_key))
+
+
+def _with_checksum(data: bytes) -> bytes:
+    """The checksum distinguishes a corrupt copy from a wrong key."""
+    return data + crc32c(data).to_bytes(4, "little")
