@@ -23,6 +23,7 @@ from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
 from neumann.node.inputs import Input
 from neumann.server import kv, query
+from neumann.server.access import ANYBODY
 from neumann.server.admin import HANDLERS
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.routes import Route, routes_of
@@ -159,19 +160,26 @@ def errors() -> Iterator[str]:
 
 def routes() -> Iterator[str]:
     yield "JSON on `[node] admin_listen`. Any node takes any request. A failure is never a 2xx, and its body"
-    yield 'is `{"error", "code", "remedy"}`. With `[security] token_file` every request except /health needs'
-    yield "`Authorization: Bearer TOKEN`; so does all that the page at `/` shows. What a web page of another"
-    yield "origin asks for is refused. `GET /openapi.json` has the same list for programs, as OpenAPI 3.1."
+    yield 'is `{"error", "code", "remedy"}`. With a token file in `[security]`, a route with a role needs'
+    yield "`Authorization: Bearer TOKEN` ([roles](guides/security.md#tokens-and-roles)). Cross-origin"
+    yield "requests from browsers are refused. `GET /openapi.json` has the same list as OpenAPI 3.1."
     yield ""
-    yield from table(("route", "meaning", "query parameters", "body"), map(_route, routes_of(*HANDLERS)))
+    columns = ("route", "role", "meaning", "query parameters", "body")
+    yield from table(columns, map(_route, routes_of(*HANDLERS)))
     for module, title in ((kv, "Rows"), (query, "SQL")):
         yield from ("", f"### {title}", "", "```text", inspect.getdoc(module) or "", "```")
 
 
-def _route(route: Route) -> tuple[str, str, str, str]:
+def _route(route: Route) -> tuple[str, ...]:
     asked = _names(route.query)
     sent = "any JSON value" if isinstance(route.body, Input) else _names(route.body)
-    return f"`{route.method} {route.plain_path}`", route.text, asked, sent
+    return (
+        f"`{route.method} {route.plain_path}`",
+        "" if route.role == ANYBODY else f"`{route.role}`",
+        route.text,
+        asked,
+        sent,
+    )
 
 
 def _names(inputs: Iterable[Input]) -> str:

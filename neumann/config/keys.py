@@ -232,7 +232,7 @@ class SecurityConfig:
         "", "file with the bearer token that every HTTP request must carry", reload=True
     )
     tokens_file: str = setting(
-        "", "file with more tokens, each with a name and a role: see neumann-admin token-create", reload=True
+        "", "file with named tokens from neumann-admin token-create; HTTP then requires one", reload=True
     )
     insecure: bool = setting(
         False, "true: allow addresses other than loopback without any protection", reload=True

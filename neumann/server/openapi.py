@@ -53,7 +53,7 @@ def document(routes: Iterable[Route]) -> bytes:
 _TOKEN = {
     "type": "http",
     "scheme": "bearer",
-    "description": "What is in the node's [security] token_file; without that file nothing is asked for.",
+    "description": "A token of [security] tokens_file or token_file. Without either file, none is required.",
 }
 
 

@@ -1,4 +1,4 @@
-"""docs/runbook.md, "Close the cluster": typed on three nodes while programs write, and taken back.
+"""docs/guides/security.md, "Roll out TLS": typed on three nodes while programs write, and taken back.
 
 Then everything that works on an open cluster works on the closed one, and its secrets are nowhere.
 """
@@ -22,7 +22,7 @@ from neumann.errors import Unavailable
 from tests.procedures.cluster import BIN, Cluster, Member, must, run
 from tests.procedures.pages import DOCS
 
-PAGE = (DOCS / "runbook.md").read_text()
+PAGE = (DOCS / "guides/security.md").read_text()
 
 
 class Operator:
