@@ -35,14 +35,22 @@ _WRITE_TRIES = 20
 
 
 class DirectoryBackend(Backend):
-    """See the module. `token` makes temporary names unique; a simulation passes a seeded one."""
+    """See the module. `token` makes temporary names unique; a simulation passes a seeded one. `created` is
+    called with the path of each new file and directory, and can set its owner."""
 
     capabilities = Capabilities(append=True, hard_links=True, directories=True, parallel_reads=1)
     append_interval_s = 0.0
 
-    def __init__(self, files: WritableFiles, location: str, token: bytes = b"") -> None:
+    def __init__(
+        self,
+        files: WritableFiles,
+        location: str,
+        token: bytes = b"",
+        created: Callable[[str], None] = lambda path: None,
+    ) -> None:
         super().__init__(location)
         self._files = files
+        self._created = created
         self._token = (token or os.urandom(8)).hex()
         self._serials = itertools.count()
         self._leftovers: dict[str, set[str]] = {}
@@ -134,6 +142,8 @@ class DirectoryBackend(Backend):
             self._make_parent(key)
         try:
             with contextlib.closing(self._files.open(path, write=True, create=not offset)) as file:
+                if not offset:
+                    self._created(path)
                 if file.size() != offset:
                     raise concurrent_writer(path)
                 file.pwrite(data, offset)
@@ -145,7 +155,10 @@ class DirectoryBackend(Backend):
 
     def upload(self, key: str) -> _Upload:
         self._make_parent(key)
-        return _Upload(self._files, self._temporary(key), self.path(key))
+        temporary = self._temporary(key)
+        upload = _Upload(self._files, temporary, self.path(key))
+        self._created(temporary)
+        return upload
 
     def link(self, source: str, key: str) -> None:
         self._make_parent(key)
@@ -168,7 +181,7 @@ class DirectoryBackend(Backend):
     def make_directory(self, key: str = "") -> None:
         if key:
             self.probe()
-        self._files.make_dirs(self.path(key))
+        self._make_dirs(self.path(key))
 
     def remove_directory(self, key: str) -> None:
         if not self._files.list(self.path(key)):
@@ -179,7 +192,16 @@ class DirectoryBackend(Backend):
         parent = posixpath.dirname(key)
         if not self.exists(parent):
             self.probe()
-            self._files.make_dirs(self.path(parent))
+            self._make_dirs(self.path(parent))
+
+    def _make_dirs(self, path: str) -> None:
+        new, below = list[str](), path
+        while posixpath.dirname(below) not in ("", below) and not self._files.exists(below):
+            new.insert(0, below)
+            below = posixpath.dirname(below)
+        self._files.make_dirs(path)
+        for directory in new:
+            self._created(directory)
 
     def _temporary(self, key: str) -> str:
         return f"{self.path(key)}.{self._token}{next(self._serials):x}{TEMPORARY}"
@@ -191,6 +213,7 @@ class DirectoryBackend(Backend):
         temporary = self._temporary(key)
         try:
             write_new(self._files, temporary, data)
+            self._created(temporary)
             if read_file(self._files, temporary) != data:
                 raise read_back_failed(self.path(key))
         except FileNotFoundError as error:  # another writer took it for a leftover

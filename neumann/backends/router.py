@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import normalize, parse
+from neumann.env.disk import RealDisk, inherit_owner
 from neumann.env.doors import Disk, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
 from neumann.format.names import ENCRYPTED, WAL
@@ -24,7 +25,8 @@ class Backends:
 
     def __init__(self, disk: Disk, token: bytes = b"") -> None:
         self.disk = disk
-        self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token)}
+        created = inherit_owner if isinstance(disk, RealDisk) else lambda path: None
+        self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token, created)}
         self._mounted: dict[str, Backend] = {}
         self._encrypted: dict[str, tuple[str, Backend]] = {}
         """For each open encrypted repository, its key file and the storage below the encryption."""

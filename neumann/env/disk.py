@@ -239,6 +239,27 @@ def _kind(mode: int) -> str:
     return KINDS[stat.filemode(mode)[0]]
 
 
+def inherit_owner(path: str) -> None:
+    """If this process is root, give a file or directory that it has just created to the owner of the
+    directory that contains it. Otherwise a service that shares that directory could not use it."""
+    if os.geteuid() != 0:
+        return
+    parent, name = os.path.split(path)
+    fd = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:  # relative to the descriptor and without following links, in case the owner swaps a path component
+        wanted, found = os.fstat(fd), os.stat(name, dir_fd=fd, follow_symlinks=False)
+        if (found.st_uid, found.st_gid) != (wanted.st_uid, wanted.st_gid) and found.st_uid == 0:
+            os.chown(name, wanted.st_uid, wanted.st_gid, dir_fd=fd, follow_symlinks=False)
+        if stat.S_ISDIR(found.st_mode) and wanted.st_mode & stat.S_IWGRP:  # the service may be in the group
+            child = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd)
+            try:
+                os.fchmod(child, stat.S_IMODE(found.st_mode) | stat.S_IRWXG)
+            finally:
+                os.close(child)
+    finally:
+        os.close(fd)
+
+
 def link_out_of(root: str, names: re.Pattern[str] = re.compile(".*")) -> str:
     """A symbolic link below this directory that leads out of it; "" if there is none. The directory itself
     may be reached through a link. Directly in it, only these `names` count."""

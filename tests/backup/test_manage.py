@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import stat
 from pathlib import Path
 
 import pytest
@@ -154,3 +156,19 @@ def test_retention_holds_for_every_backup_interval(tmp_path, every_days):
         expire(repository, keep, lambda now_ns=now_ns: now_ns, confirm=True)
     oldest_ns = listed(months.repository()).backups[-1].time_ns
     assert 2 * every_days <= months.day - (oldest_ns - T0) // DAY <= 4 * every_days
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root creates files for another user")
+@pytest.mark.parametrize(("owner", "mode"), [((65534, 65534), 0o750), ((0, 65534), 0o770)])
+def test_what_root_writes_belongs_to_the_owner_of_the_repository(months, tmp_path, owner, mode):
+    (path := tmp_path / "shared").mkdir()
+    os.chown(path, *owner)
+    path.chmod(mode)
+    repository = months.repository(path)
+    copy(months.repository(), repository, lambda: T0)
+    manage.pin(repository, "latest")
+    expire(repository, Keep(1, 1, 1), lambda: T0, confirm=True)
+    repository.backend.append("wal/open.part", b"frames", 0)
+    created = [entry.stat() for entry in path.rglob("*")]
+    assert {(entry.st_uid, entry.st_gid) for entry in created} == {owner}
+    assert {stat.S_IMODE(entry.st_mode) for entry in created if stat.S_ISDIR(entry.st_mode)} == {mode}
