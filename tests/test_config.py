@@ -8,7 +8,7 @@ from dataclasses import fields, replace
 import pytest
 
 from neumann import config
-from neumann.config import BackupConfig, Config, NodeConfig, RaftConfig, WalConfig
+from neumann.config import Config, NodeConfig, RaftConfig, WalConfig
 from neumann.errors import BadInput, ConfigError
 from neumann.format import command, limits
 
@@ -428,15 +428,3 @@ def test_an_embedded_store_has_no_default_ports() -> None:
     assert (node.listen, node.advertise, node.admin_listen) == ("", "", "")
     with pytest.raises(ConfigError):
         config.from_dict({"node": {"id": "n1", "listen": ""}})
-
-
-def test_a_reload_shows_what_was_typed_and_not_the_command_that_protect_makes() -> None:
-    typed = Config(node=NodeConfig(id="n1"), wal=WalConfig(archive_command="cp %p /a/%f"))
-    made = replace(typed, wal=WalConfig(archive_command="x %p"), backup=BackupConfig(protect="/a"))
-    moved = replace(typed, wal=WalConfig(archive_command="y %p"), backup=BackupConfig(protect="/b"))
-    assert [change.key for change in config.changes(made, moved).taken] == [
-        "[backup] protect",
-        "[backup] repo",
-    ]
-    begun = config.changes(typed, made)
-    assert begun.config.wal.archive_command == "x %p" and begun.taken[0].given == ""

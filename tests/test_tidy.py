@@ -32,6 +32,7 @@ LAYERS = (
     ("embedded", "repository"),
     ("past",),
     ("server", "client"),
+    ("protection",),
     ("node",),
     ("replica",),
     ("upkeep",),

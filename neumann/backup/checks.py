@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 
 from neumann.backup.repository import CHECK, RepositoryFiles
-from neumann.errors import BadInput
+from neumann.errors import BadInput, Corrupt
 from neumann.format.times import time_text
 from neumann.recovery.targets import parse_time
 
@@ -52,6 +52,21 @@ def read_checks(repository: RepositoryFiles) -> list[Check]:
     checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
     checks += [_failed(name, error.message) for name, error in corrupt.items()]
     return sorted(checks, key=lambda check: check.ended_ns, reverse=True)
+
+
+def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
+    """(record name, backup id) of all checks, newest first. Reads none of them."""
+    parsed = map(_NAME.fullmatch, reversed(repository.record_names(CHECK)))
+    return [(one[0], one[2]) for one in parsed if one]
+
+
+def read_check(repository: RepositoryFiles, name: str) -> Check | None:
+    """The check with this record name; None if it was deleted."""
+    try:
+        one = repository.read_record(CHECK, name)
+    except Corrupt as error:
+        return _failed(name, error.message)
+    return Check(**{key: one[key] for key in Check._fields if key in one}) if one else None
 
 
 def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:

@@ -225,7 +225,7 @@ def _check_rows(repository: RepositoryFiles, scope: Scope, report: Verification)
     chosen = [backup for backup in report.backups if backup.is_complete] if scope.every_backup else []
     if scope.backup:
         try:
-            report.backup = repository.find(scope.backup, report.backups)
+            report.backup = repository.find(scope.backup, report.backups if scope.backups else None)
             chosen = chosen or [report.backup]
         except NotFound:
             is_required = scope.backup != "latest" or scope.restore or not scope.log

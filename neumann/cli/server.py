@@ -13,20 +13,16 @@ import importlib
 import json
 import logging
 import os
-import shlex
 import socket
 import sys
-from dataclasses import replace
 from typing import NoReturn, TextIO
 
 import uvloop
 
 from neumann import __version__
-from neumann.backends.location import normalize
 from neumann.cli import extras, output, security, settings
 from neumann.config import Config, LogConfig, unknown_names
 from neumann.env import daemon
-from neumann.env.programs import Programs, admin_command
 from neumann.env.tls import tls_of
 from neumann.errors import BadInput, NeumannError, StorageFailed
 from neumann.format.names import Paths
@@ -137,31 +133,11 @@ class _Settings:
 
     def read(self) -> Config:
         """The configuration that a start would have now."""
-        config = daemon.with_open_files(settings.read_config(self._path, self._overrides))
-        if not config.backup.protect:
-            return config
-        return replace(config, wal=replace(config.wal, archive_command=_archive_command(config)))
-
-    @property
-    def environ(self) -> dict[str, str]:
-        """The environment in which `neumann-admin` finds the configuration of this process."""
-        found = {"NEUMANN_CONFIG": settings.absolute(self._path)} if self._path else {}
-        for name, value in self._overrides.items():
-            if value is not None:
-                text = value if isinstance(value, str) else ",".join(value)
-                found[f"NEUMANN_{name.replace('.', '__')}".upper()] = text
-        return found
+        return daemon.with_open_files(settings.read_config(self._path, self._overrides))
 
     def begin_log(self, config: Config) -> None:
         """Apply the section [log]."""
         begin_log(config.log)
-
-
-def _archive_command(config: Config) -> str:
-    """What archives the log to the place that `[backup] protect` names."""
-    wal = f"{normalize(config.backup.protect, '[backup] protect')}/wal"
-    words = admin_command("wal-push", "--begin"), shlex.quote(wal)
-    return " %p ".join(text.replace("%", "%%") for text in words)
 
 
 async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
@@ -173,8 +149,7 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
         importlib.import_module("neumann.server.admin")
     for line in security.careless(config):
         log.warning("%s", line)
-    programs = Programs(source.environ)
-    async with running(config, bootstrap=bootstrap, settings=source, programs=programs) as server:
+    async with running(config, bootstrap=bootstrap, settings=source) as server:
         daemon.on_reload_signal(server.reload.on_sighup)
         if reload_wanted.is_set():
             server.reload.on_sighup()

@@ -29,6 +29,7 @@ COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
 
 HEADINGS: dict[str, dict[str, str]] = {
     "Cluster": {
+        "status": "neumann-admin status",
         "cluster-status": "neumann-admin cluster-status --wait 60 --for voters=3",
         "cluster-info": "neumann-admin cluster-info --output metadata.json",
         "member-list": "neumann-admin member-list --format json",
@@ -105,6 +106,8 @@ HEADINGS: dict[str, dict[str, str]] = {
 
 _MODULES = {
     "Cluster": "neumann.cli.cluster",
+    "status": "neumann.cli.status",
+    "cluster-status": "neumann.cli.status",
     "cert-create": "neumann.cli.credentials",
     "token-create": "neumann.cli.credentials",
     "Data": "neumann.cli.rows.data",

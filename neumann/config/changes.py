@@ -35,24 +35,16 @@ def changes(running: Config, given: Config) -> Changes:
         if old == new:
             continue
         change = Change(f"[{section}] {key.name}", old, new)
-        if key.name == "archive_command":
-            change = change._replace(running=_typed_command(running), given=_typed_command(given))
-        differs = change.running != change.given
         if key.metadata["secret"]:
             change = change._replace(running=hide(change.running), given=hide(change.given))
         if key.metadata["reload"]:
-            taken += [change] if differs else []
+            taken.append(change)
             sections[section] = replace(sections.get(section) or getattr(running, section), **{key.name: new})
         else:
             waiting.append(change)
     config = replace(running, **sections)
     check(config, needs_ports=bool(config.node.listen and config.node.admin_listen))
     return Changes(config, tuple(taken), tuple(waiting))
-
-
-def _typed_command(config: Config) -> str:
-    """The archive_command that somebody configured. With `protect` the server makes one."""
-    return "" if config.backup.protect else config.wal.archive_command
 
 
 def _keys() -> Iterator[tuple[str, Field[Any]]]:

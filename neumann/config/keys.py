@@ -255,6 +255,20 @@ class BackupConfig:
         reload=True,
         least=0,
     )
+    backup_log_bytes: int = setting(
+        1024 * MIB,
+        "with `backup_every`: also back up when the log since the last backup is larger; 0: never",
+        size=True,
+        reload=True,
+        least=0,
+    )
+    upload_interval: float = setting(
+        0.0,
+        "pause between uploads of new writes: fewer requests, a longer RPO; 0: 0.25 s for S3, else none",
+        duration=True,
+        reload=True,
+        least=0,
+    )
     repo: str = setting(
         "", "directory, host:path or s3:// for commands without --repo; default: `protect`", reload=True
     )
@@ -299,6 +313,11 @@ class Config:
     security: SecurityConfig = field(default_factory=SecurityConfig)
     backup: BackupConfig = field(default_factory=BackupConfig)
     log: LogConfig = field(default_factory=LogConfig)
+
+    @property
+    def archives(self) -> bool:
+        """Whether this node archives the log when it leads."""
+        return bool(self.wal.archive_command or self.backup.protect)
 
 
 _TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")

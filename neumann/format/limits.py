@@ -47,5 +47,8 @@ TERM_GAPS_MAX = 64
 FEATURE_LEVEL = 3
 """The newest feature level that this release writes and reads (docs/internals/format.md, "Versions")."""
 
+ENCRYPTION_LEVEL = 3
+"""From this level on, every member can write to an encrypted repository."""
+
 LINES_END_LEVEL = 2
 """The feature level from which on a line of history can end, and its gaps between terms are remembered."""

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
-from neumann.errors import BadInput, OutcomeUnknown, Unavailable
+from neumann.errors import BadInput, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
 from neumann.node import operations, published, status
 from neumann.node.counting import SnapshotCounts
@@ -202,6 +202,8 @@ async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
 
 
 async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
+    if replica.protector is not None:
+        await replica.protector.refresh()
     return status.cluster_status(replica, replica.archiving.archiver)
 
 
@@ -407,6 +409,17 @@ async def get_archive(admin: Admin, inputs: Inputs) -> Result:
     if "archive" not in report:  # this node is not a member yet
         raise Unavailable(f"this node does not serve: {report['reason']}", remedy=report.get("remedy", ""))
     return dict(report["archive"])
+
+
+@leader_operation("backup_now", "backup", "POST /admin/backup", _TIMEOUT, background=True)
+async def post_backup(replica: Replica, inputs: Inputs) -> Result:
+    """Make the leader take and verify a backup now; needs [backup] protect. The status shows the result."""
+    operations.check_leads(replica)
+    if replica.protector is None or not replica.protector.request_backup():
+        raise RefusedByState(
+            "the leader takes backups only with [backup] protect", remedy="run neumann-admin backup-create"
+        )
+    return {"requested": True}
 
 
 @leader_operation("archive_flush", "backup", "POST /admin/archive/flush", _LONG_TIMEOUT)

@@ -373,6 +373,7 @@ class Host:
             await asyncio.wait(tasks)
         await end_all(
             partial(self._close_replica, hand_over=True),
+            lambda: self.protector.close() if self.protector is not None else None,
             self.formation.close,
             self.env.net.close,
             self.env.jobs.close,

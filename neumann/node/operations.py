@@ -212,7 +212,7 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> d
     the exit code of archive_command, so a caller that can read the archive looks into the file. `begin` lets
     a cluster archive that was made from another one's backup; it archives nothing before."""
     check_leads(replica)
-    if begin and replica.config.wal.archive_command:
+    if begin and replica.config.archives:
         replica.archiving.archiver.begin()
     await _wait_archiving(replica, timeout_s)
     term = replica.raft.term
@@ -234,7 +234,7 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict
     point = await restore_point(replica, name)
     index, term, state = int(point["index"]), replica.raft.term, replica.state
     loop = asyncio.get_running_loop()
-    is_archived = replica.config.wal.archive_command and not replica.archiving.archiver.is_held
+    is_archived = replica.config.archives and not replica.archiving.archiver.is_held
     deadline = loop.time() + (wait_s if is_archived else 0.0)
     while state.archiving.through < index and loop.time() < deadline:
         check_term(replica, term, f"the archiving of restore point {name}")
@@ -249,7 +249,7 @@ async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
     check_leads(replica)
     if not reason or len(reason.encode()) > limits.RESTORE_POINT_BYTES_MAX:
         raise BadInput(f"{reason!r} is no reason", remedy="say why in 1 to 128 bytes; it stands in the log")
-    if replica.config.wal.archive_command:
+    if replica.config.archives:
         raise RefusedByState(
             f"{replica.identity.node_id} leads with an archive_command: archiving would begin again at once",
             remedy="remove archive_command or protect on each node and type neumann-admin reload; then again",
@@ -286,7 +286,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
     if nobody archives. A failed archive command is tried again at once."""
     check_leads(replica)
     is_on = replica.state.archiving.on
-    if not replica.config.wal.archive_command:
+    if not replica.config.archives:
         what = "archiving is paused" if is_on else "archiving is not on"
         raise RefusedByState(
             f"{what}: {replica.identity.node_id} leads and has no archive_command",

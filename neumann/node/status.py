@@ -8,21 +8,24 @@ server/metrics.py exports them.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 
 from neumann.archive.archiver import Archiver
 from neumann.config import hide
 from neumann.errors import DiskFull
 from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
+from neumann.format.status import Problem, ProtectionStatus, Verdict
 from neumann.format.times import time_text
 from neumann.raft.quorum import majority
 from neumann.replica.replica import Replica
 from neumann.upkeep.metrics import Metrics
 
-HELD = "this cluster was made from another one's backup, and archives nothing before that is asked for"
-HELD_REMEDY = "give archive_command a place of its own, then neumann-admin archive-check --begin"
+HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
+HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-check --begin"
 
+_WAIT = "wait: neumann-admin cluster-status --wait 300"
+_FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _FRESH_TIMEOUTS = 3
 _FAILURES_MAX = 3
 _LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
@@ -114,34 +117,59 @@ def member_lines(replica: Replica) -> list[dict[str, Any]]:
     return lines
 
 
-def verdict(replica: Replica, archiver: Archiver | None) -> tuple[str, str]:
-    """("SAFE" | "DEGRADED" | "DOWN", reason), as the leader sees it. The reason lists everything that makes
-    the cluster less safe than configured, and how many lost nodes a write survives now. Only a voter that
-    answers, has caught up and has room can take the place of a lost one."""
+class Assessment(NamedTuple):
+    """The verdict, its causes in one line, and what to do about the first one."""
+
+    verdict: Verdict
+    reason: str
+    remedy: str = ""
+
+
+def protection_status(replica: Replica) -> ProtectionStatus | None:
+    """None unless this node leads and has `protect`."""
+    return replica.protector.status() if replica.protector is not None else None
+
+
+def verdict(
+    replica: Replica, archiver: Archiver | None, protection: ProtectionStatus | None = None
+) -> Assessment:
+    """The only place that decides the verdict. The reason also says how many lost nodes a write survives now.
+    Only a voter that responds, has caught up and has disk space can replace a lost one."""
     if not replica.leads:
-        return "DOWN", "no leader that could commit"
+        return Assessment("DOWN", "no leader that could commit", "try again in a few seconds")
     voters = replica.raft.configuration.voters
     silent = sorted({*voters} - heard_lately(replica))
-    full = [
-        v for v in replica.peers.without_room(replica.config.store.disk_free_bytes_min) if v not in silent
-    ]
+    free_min = replica.config.store.disk_free_bytes_min
+    full = [v for v in replica.peers.without_room(free_min) if v not in silent]
     behind = [v for v in voters if v not in silent and replica.membership.is_behind(v)]
     replaced = [v for v in silent if v in replica.peers.successors]
     lost = [v for v in silent if v not in replaced]
     wanted = voters_configured(replica)
-    troubles = [
-        f"{', '.join(replaced)} lost its disk, and the new one catches up" if replaced else "",
-        f"not heard from {', '.join(lost)} lately" if lost else "",
-        f"no room on the disk of {', '.join(full)}" if full else "",
-        f"{', '.join(behind)} can't keep up" if behind else "",
-        f"{len(voters)} of {wanted} voters" if len(voters) < wanted else "",
-        archive_trouble(replica, archiver) if archiver is not None else "",
-        str(replica.write_gate() or ""),
+    problems = [(one.cause, one.remedy) for one in protection.problems] if protection is not None else []
+    problems += [
+        (cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
+        for nodes, cause, remedy in (
+            (lost, "no recent contact with {}", "start {}, or check the network; a lost disk may stay empty"),
+            (replaced, "{} lost its disk, and the new one is catching up", _WAIT),
+            (full, "too little disk space on {}", "free disk space on {}; see neumann-admin aside-list"),
+            (behind, "{} cannot keep up", "check the disk and the network of {}"),
+        )
+        if nodes
     ]
+    if len(voters) < wanted:
+        remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
+        problems.append((f"{len(voters)} of {wanted} voters", remedy))
+    if archiver is not None and protection is None and (found := archive_problem(replica, archiver)):
+        problems.append((found.cause, found.remedy))
+    if (refusal := replica.write_gate()) is not None:
+        problems.append((refusal.message, refusal.remedy or _WAIT))
     spare = max(0, len({*voters} - {*silent, *full, *behind}) - majority(len(voters)))
-    survives = f"a write now survives the loss of {spare} of {len(voters)} nodes"
-    found = [trouble for trouble in troubles if trouble]
-    return "DEGRADED" if found else "SAFE", "; ".join([*found, survives])
+    redundancy = f"a write now survives the loss of {spare} of {len(voters)} nodes"
+    if len(voters) == 1:
+        redundancy = "single node, no redundancy"
+    if not problems:
+        return Assessment("SAFE", redundancy)
+    return Assessment("DEGRADED", "; ".join([*(cause for cause, _ in problems), redundancy]), problems[0][1])
 
 
 def heard_lately(replica: Replica) -> set[str]:
@@ -165,11 +193,10 @@ def voters_configured(replica: Replica) -> int:
 def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[str, Any]:
     """The answer of cluster-status, from what the leader knows. Without `archiver` it says less about the
     archive."""
-    word, reason = verdict(replica, archiver)
+    protection = protection_status(replica)
     raft, state = replica.raft, replica.state
     return {
-        "verdict": word,
-        "reason": reason,
+        **verdict(replica, archiver, protection)._asdict(),
         "node_id": replica.identity.node_id,
         "cluster_id": replica.identity.cluster_id.hex(),
         "timeline": str(replica.identity.timeline),
@@ -181,7 +208,8 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
         "members": member_lines(replica),
         "archive": {"on": state.archiving.on, "through": state.archiving.through}
         if archiver is None
-        else archive_status(replica, archiver),
+        else archive_status(replica, archiver, protection),
+        "protection": protection.to_json() if protection is not None else None,
         "paused": None
         if state.pause is None
         else {
@@ -192,30 +220,44 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
     }
 
 
-def archive_trouble(replica: Replica, archiver: Archiver) -> str:
-    """What is wrong with the archive, or "". It is judged by what the archive lacks, and not by whether a
-    task runs. A single failure that the next attempt repairs does not count."""
-    own = replica.config.wal
+def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
+    """What is wrong with the archive, judged by what it lacks and not by whether a task runs. A single
+    failure that the next attempt repairs does not count."""
+    config = replica.config
+    if archiver.is_held:
+        return Problem("archive", HELD, HELD_REMEDY) if config.archives else None
+    if config.backup.protect:
+        return Problem("starting", "protection has not started yet", _WAIT)
     if not replica.state.archiving.on:
-        return f"{HELD}: {HELD_REMEDY}" if own.archive_command and archiver.is_held else ""
-    if not own.archive_command:
-        return "archiving is on, and the leader has no archive_command"
-    status, lag = archiver.status, archiver.lag()
+        return None
+    if not config.archives:
+        remedy = (
+            "set [wal] archive_command or [backup] protect on every node, or run neumann-admin archive-stop"
+        )
+        return Problem("archive", "archiving is on, and the leader has no archive_command", remedy)
+    status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout
     if status.failures_in_a_row >= _FAILURES_MAX:
-        return f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
-    bound_s = _LAG_TIMEOUTS_MAX * max(own.archive_timeout, _ARCHIVE_TIMEOUT_S_MIN)
-    if own.archive_timeout and lag.seconds > bound_s:
+        cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
+        return Problem("archive", cause, _FIX_COMMAND)
+    if timeout_s and lag.seconds > _LAG_TIMEOUTS_MAX * max(timeout_s, _ARCHIVE_TIMEOUT_S_MIN):
         why = status.last_error or "archive_command does not end"
-        return f"the archive is {lag.seconds:.0f} s behind (archive_timeout {own.archive_timeout} s): {why}"
-    return ""
+        cause = f"the archive is {lag.seconds:.0f} s behind (archive_timeout {timeout_s} s): {why}"
+        return Problem("archive", cause, _FIX_COMMAND)
+    return None
 
 
-def archive_status(replica: Replica, archiver: Archiver) -> dict[str, Any]:
+def archive_status(
+    replica: Replica, archiver: Archiver, protection: ProtectionStatus | None
+) -> dict[str, Any]:
     """The state of the archive."""
     archiving, status, lag = replica.state.archiving, archiver.status, archiver.lag()
-    trouble, reached_ns = archive_trouble(replica, archiver), recoverable_until_ns(replica)
+    problem = next(iter(protection.problems), None) if protection else archive_problem(replica, archiver)
+    trouble, reached_ns = problem.cause if problem else "", recoverable_until_ns(replica, protection)
+    age_s = (
+        protection.lag_s if protection else max((replica.env.clock.wall_ns() - reached_ns) / 1e9, lag.seconds)
+    )
     end = replica.wal.end_at(archiving.through)
-    return {
+    body: dict[str, Any] = {
         "on": archiving.on,
         "state": "off" if not archiving.on else "trouble" if trouble else "archiving",
         "trouble": trouble,
@@ -226,44 +268,48 @@ def archive_status(replica: Replica, archiver: Archiver) -> dict[str, Any]:
         "backlog_bytes": lag.bytes,
         "lag_seconds": round(lag.seconds, 3),
         "lag_entries": lag.entries,
-        "broken": replica.applier.lag.break_index > replica.wal.base.index,
+        "broken": _is_broken(replica, protection),
         "files_total": status.files_total,
         "failures": dict(status.failures),
         "failures_in_a_row": status.failures_in_a_row,
         "recoverable_until": time_text(reached_ns) if reached_ns else None,
-        "recoverable_age_s": _recoverable_age_s(replica, lag.seconds) if reached_ns else None,
-        "protect": _protection(replica) if replica.config.backup.protect else None,
+        "recoverable_age_s": round(age_s, 3) if reached_ns else None,
+        "protect": None,
         "last_file": status.last_file,
         "last_error": status.last_error,
         "last_success": time_text(status.last_success_ns, 3) if status.last_success_ns else None,
         "last_failure": time_text(status.last_failure_ns, 3) if status.last_failure_ns else None,
     }
+    if protection is not None:  # the same status under the names of earlier releases
+        seen, window = replica.metrics.protected, protection.to_json()["window"]
+        body["protect"] = {
+            "place": replica.config.backup.protect,
+            "last_backup": time_text(seen.backup_ns, 3) if seen.backup_ns else None,
+            "last_verified": time_text(seen.proven_ns, 3) if seen.proven_ns else None,
+            "proven_by": seen.proven_by,
+            "failures": dict(seen.failures),
+            "last_error": trouble,
+        }
+        body["repo"] = {
+            "place": protection.repository,
+            "windows": [window] if window else [],
+            "is_good": bool(window) if window or protection.broken else None,
+            "error": "" if window else trouble,
+        }
+    return body
 
 
-def recoverable_until_ns(replica: Replica) -> int:
-    """Everything that was written before this time is in the archive; 0 if that is unknown. wal-receive is
-    ahead of the sealed segments."""
-    return max(replica.applier.lag.archived_time_ns, replica.metrics.protected.received_ns)
+def recoverable_until_ns(replica: Replica, protection: ProtectionStatus | None) -> int:
+    """Everything that was written before this time is in the archive; 0 if that is unknown."""
+    if protection is None:
+        return replica.applier.lag.archived_time_ns
+    return replica.env.clock.wall_ns() - round(protection.lag_s * 1e9) if protection.window else 0
 
 
-def _recoverable_age_s(replica: Replica, lag_s: float) -> float:
-    """How much time a restore from the archive would lose now. `lag_s` is the lag of the sealed segments."""
-    age_s = (replica.env.clock.wall_ns() - recoverable_until_ns(replica)) / 1e9
-    is_received = replica.metrics.protected.received_ns > replica.applier.lag.archived_time_ns
-    return round(age_s if is_received else max(age_s, lag_s), 3)
-
-
-def _protection(replica: Replica) -> dict[str, Any]:
-    """The place that `[backup] protect` names, as this leader knows it."""
-    seen = replica.metrics.protected
-    return {
-        "place": replica.config.backup.protect,
-        "last_backup": time_text(seen.backup_ns, 3) if seen.backup_ns else None,
-        "last_verified": time_text(seen.proven_ns, 3) if seen.proven_ns else None,
-        "proven_by": seen.proven_by,
-        "failures": dict(seen.failures),
-        "last_error": seen.last_error,
-    }
+def _is_broken(replica: Replica, protection: ProtectionStatus | None) -> bool:
+    if protection is not None:
+        return protection.broken
+    return replica.applier.lag.break_index > replica.wal.base.index
 
 
 def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> dict[str, Any]:
@@ -342,15 +388,23 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
         "disk_full": int(isinstance(replica.write_gate(), DiskFull)),
         "archive_enabled": int(state.archiving.on),
         "archive_last_index": state.archiving.through,
-        "recoverable_until_timestamp_seconds": recoverable_until_ns(replica) / 1e9,
     }
 
 
 def archive_gauges(replica: Replica) -> dict[str, Any]:
-    """The successes and failures of this node's archiving, and its lag."""
-    archiver = replica.archiving.archiver
+    """This node's archiving and, on the leader, the verdict and the state of protection."""
+    archiver, protection = replica.archiving.archiver, protection_status(replica)
     status, lag = archiver.status, archiver.lag()
-    return {
+    numbers: dict[str, Any] = {}
+    if replica.leads:
+        numbers["cluster_safe"] = int(verdict(replica, archiver, protection).verdict == "SAFE")
+    if protection is not None:
+        numbers["protection_ok"] = int(protection.ok)
+        numbers["protection_problem"] = {problem.step: 1 for problem in protection.problems}
+        numbers["protection_lag_seconds"] = protection.lag_s
+        numbers["backup_interval_seconds"] = replica.config.backup.backup_every
+    return numbers | {
+        "recoverable_until_timestamp_seconds": recoverable_until_ns(replica, protection) / 1e9,
         "archive_files_total": status.files_total,
         "archive_failures_total": dict(status.failures),
         "archive_last_success_timestamp_seconds": status.last_success_ns / 1e9,
@@ -359,5 +413,5 @@ def archive_gauges(replica: Replica) -> dict[str, Any]:
         "archive_backlog_bytes": lag.bytes,
         "archive_lag_entries": lag.entries,
         "archive_lag_seconds": lag.seconds,
-        "archive_broken": int(replica.applier.lag.break_index > replica.wal.base.index),
+        "archive_broken": int(_is_broken(replica, protection)),
     }

@@ -21,6 +21,7 @@ from neumann.archive.archiver import Archiver, PeerSearch, Settings
 from neumann.env.files import read_file, write_durable
 from neumann.errors import BackPressure, Corrupt, NeumannError, OutcomeUnknown, Unavailable, WrongHistory
 from neumann.format import names
+from neumann.format.frame import Frame
 from neumann.format.history import History
 from neumann.format.ids import VOTER, LogPoint, Member
 from neumann.format.manifest import Archiving
@@ -62,12 +63,20 @@ class Protector(Protocol):
         """Bring the status up to date, if that takes no more than a short time."""
         ...
 
+    def request_backup(self) -> bool:
+        """Start a backup. False unless this node leads and has `protect`."""
+        ...
+
     async def flush(self) -> None:
         """Wait until the repository can restore all that is committed, or until an attempt fails."""
         ...
 
     async def finish(self, through: int) -> None:
         """Upload the log through this index from the halted replica; else NeumannError or OSError."""
+        ...
+
+    async def close(self) -> None:
+        """Stop all work."""
         ...
 
 
@@ -143,7 +152,8 @@ class LeaderArchiving:
             self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
 
     @property
-    def _is_active(self) -> bool:
+    def is_active(self) -> bool:
+        """Whether this node is to archive when it leads."""
         is_configured = bool(self._log.settings().destination)
         return is_configured and not self.archiver.is_held and not self._is_left_out()
 
@@ -154,7 +164,7 @@ class LeaderArchiving:
         context = self._context
         self._deadline_s = asyncio.get_running_loop().time() + SHUTDOWN_S
         self.update()
-        if context.has_ended or self._is_closed or not self._is_active:
+        if context.has_ended or self._is_closed or not self.is_active:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(self._deadline_s - _FINISH_S):
@@ -187,7 +197,7 @@ class LeaderArchiving:
     def is_last_resort(self) -> bool:
         """Whether this stopping node may have committed entries that no other node will archive."""
         context, leader = self._context, self._context.raft.leader
-        if self._deadline_s is None or not self._has_seen_leader or not self._is_active:
+        if self._deadline_s is None or not self._has_seen_leader or not self.is_active:
             return False
         if self._led_while_stopping or leader in ("", context.identity.node_id):
             return True
@@ -199,7 +209,8 @@ class LeaderArchiving:
         assert self._deadline_s is not None
         context, archiver = self._context, self.archiver
         through = min(context.raft.commit_index, context.wal.synced.point.index)  # R6, R16
-        if not self._log.archiving().on or not self._log.client_entries(archiver.pushed_through):
+        has_tail = self._log.settings().repository or self._log.client_entries(archiver.pushed_through)
+        if not (self._log.archiving().on and has_tail):
             return
         try:
             async with asyncio.timeout_at(self._deadline_s):
@@ -351,18 +362,18 @@ class ReplicaLog:
         self._lane.close()
 
 
-def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, bytes]:
+def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, Sequence[Frame]]:
     """(segment header, frames) of a part with these entries. Verifies every byte; run it in a lane."""
     own = context.identity
     header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
-    frames = context.wal.read_frames(after.index, last_index)
-    return encode_header(header), b"".join(frame.data for frame in frames)
+    return encode_header(header), context.wal.read_frames(after.index, last_index)
 
 
 def _write_tail(context: Context, first_index: int, last_index: int) -> str:
     """Write the committed frames of the open segment to a scratch file, and return its path."""
     path = f"{context.paths.scratch}/{names.tail_name(context.identity.timeline, first_index, last_index)}"
-    data = b"".join(read_part(context, context.wal.point_before(first_index), last_index))
+    header, frames = read_part(context, context.wal.point_before(first_index), last_index)
+    data = b"".join([header, *(frame.data for frame in frames)])
     context.env.disk.make_dirs(context.paths.scratch)
     write_durable(context.env.disk, path, data)
     return path

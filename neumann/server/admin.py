@@ -13,7 +13,6 @@ from aiohttp import web
 
 from neumann.config import Config
 from neumann.env.listen import Listener
-from neumann.env.programs import Programs
 from neumann.errors import ConfigError, InUse
 from neumann.format.limits import KEY_BYTES_MAX
 from neumann.node.admin import within
@@ -21,7 +20,7 @@ from neumann.node.inputs import Inputs, timeout
 from neumann.node.node import Node
 from neumann.replica.answers import End, end_all
 from neumann.server import connections, openapi
-from neumann.server.backups import BackupRoutes, Backups
+from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
 from neumann.server.general import General
@@ -111,16 +110,13 @@ class AdminServer:
         await end_all(*self._ends)
 
 
-async def serve(
-    node: Node, config: Config, reload: Reload | None = None, programs: Programs | None = None
-) -> AdminServer:
-    """Listen on `node.admin_listen`. `programs` run with the configuration of this process. InUse if the port
-    is taken, ConfigError for a bad token file."""
+async def serve(node: Node, config: Config, reload: Reload | None = None) -> AdminServer:
+    """Listen on `node.admin_listen`. InUse if the port is taken, ConfigError for a bad token file."""
     counters = HttpCounters()
     reload = reload or Reload(node, config)
     query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
     admin = AdminRoutes(node, counters, reload)
-    backups = BackupRoutes(Backups(node, programs or Programs()))
+    backups = BackupRoutes(node)
     owners = (KvRoutes(node), query, admin, OperationRoutes(node), backups, snapshots, PageRoutes())
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
     routes, limits = Routes(*owners), Connections(config.limits.connections_max)

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.env.listen import check_bindable
-from neumann.env.programs import Programs
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import ConfigError, NeumannError
 from neumann.node.node import Node
+from neumann.protection import Protection
 from neumann.query.statement import limit_memory
 from neumann.runtime import real_env
-from neumann.server import access, protection, rpc
+from neumann.server import access, rpc
 from neumann.server.reload import Reload, Settings
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,6 @@ async def running(
     *,
     bootstrap: bool = False,
     settings: Settings | None = None,
-    programs: Programs | None = None,
 ) -> AsyncIterator[Running]:
     """Start the node, its servers and its protection, and stop them in reverse order.
 
@@ -57,7 +56,7 @@ async def running(
     node uploads the tail of its log and hands over leadership. The node needs the event loop for itself: it
     installs the loop's exception handler.
     """
-    own, programs = config.node, programs or Programs()
+    own = config.node
     for key, address in (("listen", own.listen), ("admin_listen", own.admin_listen)):
         if address:  # before anything on disk changes
             check_bindable(f"node.{key}", address)
@@ -72,6 +71,7 @@ async def running(
         node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
         stack.push_async_callback(node.stop)
         watch_callbacks(node)
+        Protection(node).start()
         rpc_server = rpc.RpcServer(node, guard)
         stack.push_async_callback(rpc_server.close)
         if own.listen:
@@ -80,13 +80,9 @@ async def running(
         if own.admin_listen:
             from neumann.server import admin  # needs the extra `server`
 
-            admin_server = await admin.serve(node, config, reload, programs)
+            admin_server = await admin.serve(node, config, reload)
             stack.push_async_callback(admin_server.close)
-        protecting = protection.Protection(node, programs)
-        protecting.start()
-        stack.push_async_callback(protecting.close)
         yield Running(node, rpc_server, reload)
-        await protecting.finish_tail()
         await node.hand_over()
 
 

@@ -110,19 +110,24 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
     )
 
 
-def seal_in(end: bytes) -> Seal | None:
-    """The marker that ends a sealed segment, from the last SEAL_BYTES_MAX bytes of its file, or None."""
+def seal_frame(end: bytes) -> Frame | None:
+    """The frame of the marker that ends a sealed segment, from the last SEAL_BYTES_MAX bytes of its file."""
     for offset in range(len(end) - HEADER_BYTES - 1, -1, -1):
         body_bytes = int.from_bytes(end[offset + 12 : offset + 16], "little")
         if offset + HEADER_BYTES + body_bytes == len(end):
             with contextlib.suppress(FrameDamaged):
                 frame = frame_format.decode(end, offset)
-                marker = special_format.decode(frame)
-                if not isinstance(marker, Marker):
-                    return None
-                time_ns = frame.header.time_ns
-                return Seal(frame.header.last_index, time_ns, marker.clock_ns, marker.time_error_ns(time_ns))
+                return frame if frame.header.kind is Kind.MARKER else None
     return None
+
+
+def seal_in(end: bytes) -> Seal | None:
+    """What that marker says, or None."""
+    frame = seal_frame(end)
+    if frame is None or not isinstance(marker := special_format.decode(frame), Marker):
+        return None
+    time_ns = frame.header.time_ns
+    return Seal(frame.header.last_index, time_ns, marker.clock_ns, marker.time_error_ns(time_ns))
 
 
 class Whole(NamedTuple):

@@ -36,21 +36,16 @@ SECONDS_BOUNDS = (
 
 @dataclass(slots=True)
 class Protected:
-    """What this node, while it led, has seen in the place that `[backup] protect` names. A time of 0 means
-    never.
+    """What this node has seen in the repository of `[backup] protect` while it led. A time of 0 means never.
 
-    Everything up to `received_index` is there, and so everything that was written before `received_ns`.
-    `proven_by` is the kind of the newest check of a backup that was good, and `proven_ns` its time.
-    `failures` counts runs of the verbs that failed.
+    `proven_by` is the kind of the newest check that passed, and `proven_ns` its time. `failures` counts the
+    failed attempts of each step.
     """
 
-    received_index: int = 0
-    received_ns: int = 0
     backup_ns: int = 0
     proven_ns: int = 0
     proven_by: str = ""
     failures: Counter[str] = field(default_factory=Counter)
-    last_error: str = ""
 
 
 class Metrics:

@@ -327,7 +327,7 @@ class LogRetention:
     def _is_kept(self) -> bool:
         context, state = self._context, self._context.state
         is_off = not state.archiving.on and not is_held(self._snapshots.manifest.history, state.archiving)
-        begins = is_off and context.leads and bool(context.config.wal.archive_command)
+        begins = is_off and context.leads and context.config.archives
         return state.pause is not None or begins
 
     def _needs(self) -> tuple[int, int | None]:

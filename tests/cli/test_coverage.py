@@ -79,7 +79,7 @@ def test_the_newest_files_are_missing(alone: Server, typed: Admin, tmp_path: Pat
         ended = check(typed, name, alone.archive.parent, tmp_path / name)
         assert ended[0] == 0, ended
     status = typed("cluster-status")
-    assert status.code == 0 and f"{alone.archive.parent} brings back the beginning .. " in status.out
+    assert status.code == 0 and f"{alone.archive.parent} is restorable up to 20" in status.out
     newest = segment_files(str(alone.archive))[-1]
     kept = newest.read_bytes()
     newest.unlink()
@@ -154,8 +154,8 @@ def test_a_cluster_status_does_not_wait_for_a_repository_that_hangs(
 ) -> None:
     alone.start("--bootstrap")
     write(typed, "a")
-    monkeypatch.setattr("neumann.cli.cluster._READ_TIMEOUT_S", 0.05)
-    monkeypatch.setattr("neumann.cli.cluster._read_repo", lambda call, status: time.sleep(5))
+    monkeypatch.setattr("neumann.cli.status._READ_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("neumann.cli.status._read_repo", lambda call, status: time.sleep(5))
     status = typed("cluster-status")
     assert status.code == 0 and "not read within 0.05 s" in status.out
 

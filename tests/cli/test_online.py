@@ -145,7 +145,7 @@ def test_cluster_status(ask: Admin) -> None:
     status = ask("cluster-status", "--wait", "10", "--for", "voters=1")
     assert status.code == 0
     first, second, *_ = status.out.splitlines()
-    assert first.startswith("SAFE     a write now survives the loss of 0 of 1 nodes; if all are lost: ")
+    assert first.startswith("SAFE     single node, no redundancy; if all are lost: ")
     assert second.split()[:2] == ["n1", "leader"]
     assert ask("cluster-status", "--format", "json").json["verdict"] == "SAFE"
     assert ask("cluster-status", "--wait", "0.1", "--for", "voters=3").code == 8

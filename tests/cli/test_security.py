@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.cluster import _status_text
 from neumann.cli.security import careless, check_files
+from neumann.cli.status import _status_text
 from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.errors import ConfigError
 

@@ -61,7 +61,7 @@ async def test_a_clone_with_the_settings_of_production_does_not_archive(
         async with one_node(config_of(tmp_path, "clone", **shared)) as node:
             await write_and_drop(node)
             status = await node.status()
-            assert status["verdict"] == "DEGRADED" and "archive-check --begin" in status["reason"]
+            assert status["verdict"] == "DEGRADED" and "archive-check --begin" in status["remedy"]
             assert (status["archive"]["state"], archiving(node)) == ("off", (False, 0))
             for asked in (node.archive_check(5.0), node.archive_flush(5.0)):
                 with pytest.raises(RefusedByState, match="archiving is held") as refused:

@@ -54,7 +54,7 @@ def _follower(running: list[Running]) -> Running:
 
 
 def _verdict(one: Running) -> tuple[str, str]:
-    return status.verdict(_replica_of(one), None)
+    return status.verdict(_replica_of(one), None)[:2]
 
 
 def _storage(one: Running) -> bytes:
@@ -102,7 +102,7 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         before = raft.configuration_index
         await until(lambda: _verdict(leader)[0] == "DEGRADED", "one is missed")
         assert _verdict(leader)[1] == (
-            f"not heard from {config.node.id} lately; a write now survives the loss of 0 of 3 nodes"
+            f"no recent contact with {config.node.id}; a write now survives the loss of 0 of 3 nodes"
         )
         again = await start(config)
         running.append(again)

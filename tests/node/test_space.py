@@ -36,8 +36,8 @@ async def test_writes_wait_for_room_on_a_majority(tmp_path: Path) -> None:
         _say(first, 999)
         await until(lambda: replica.peers.states[first.config.node.id].status.free_bytes == 999, "it is told")
         await write_rows(leading, range(5))
-        word, why = verdict(replica, None)
-        assert word == "DEGRADED" and f"no room on the disk of {first.config.node.id}" in why
+        word, why, _ = verdict(replica, None)
+        assert word == "DEGRADED" and f"too little disk space on {first.config.node.id}" in why
         assert "survives the loss of 0 of 3 nodes" in why, (
             "it said SAFE, and the next loss stopped all writes"
         )
@@ -64,7 +64,7 @@ async def test_a_voter_that_takes_nothing_is_none_to_count_on(tmp_path: Path) ->
         follower.replica.lanes.wal.submit(room.wait, lambda *_: None)
         try:
             await write_rows(leading, range(5))
-            await until(lambda: "can't keep up" in verdict(replica, None)[1], "it is missed")
+            await until(lambda: "cannot keep up" in verdict(replica, None)[1], "it is missed")
             assert "survives the loss of 0 of 3 nodes" in verdict(replica, None)[1]
         finally:
             room.set()

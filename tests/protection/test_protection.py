@@ -46,7 +46,7 @@ def test_a_running_node_is_protected_by_a_reload_and_archives_its_tail_before_it
         backups.unlink()
         cluster.wait_for(is_protected, "protection")
         cluster.wait_for(lambda status: status["archive"]["protect"]["last_verified"], "a verified backup")
-        assert "; proven by a check of every byte at 20" in node.must_admin("cluster-status")
+        assert node.must_admin("cluster-status", "--wait", "30").startswith("SAFE")
         [backup] = node.must_request("GET", "/admin/backups")["backups"]
         assert backup["complete"] and backup["verified"]
         for number in range(200):

@@ -193,6 +193,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("POST", "/admin/restore-points?wait=false", {"name": "here"}, 200),
     ("GET", "/admin/restore-points", None, 200),
     ("POST", "/admin/archive/flush", None, 409),
+    ("POST", "/admin/backup", None, 409),
     ("POST", "/admin/archive/check?begin=false", None, 409),
     ("POST", "/admin/archive/stop", {"reason": "an example"}, 409),
     ("POST", "/admin/reload", None, 409),

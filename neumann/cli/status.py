@@ -1,0 +1,188 @@
+"""status and cluster-status: print the leader's verdict."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any
+
+import click
+
+from neumann.cli import output
+from neumann.cli.call import Call, verb
+from neumann.cli.cluster import position
+from neumann.errors import BadInput, NeumannError, Unavailable
+from neumann.format.status import ProtectionStatus, Status, StepResult
+
+_POLL_S = 0.2
+_READ_TIMEOUT_S = 5.0
+_EXPIRES_SOON_S = 30 * 86_400
+_EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
+
+
+@verb("status")
+def status(call: Call) -> None:
+    """Show the verdict, the members and the backups. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN."""
+    report = Status(call.node.get("/admin/status").body)
+    _check_repo(call, report)
+    call.show(
+        report, lambda: "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
+    )
+    click.get_current_context().exit(_EXIT[report.verdict])
+
+
+@verb("cluster-status")
+@click.option("--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait.")
+@click.option("--for", "goal", default="healthy", metavar="leader|healthy|voters=N", help="What to wait for.")
+def cluster_status(call: Call, wait_s: float, goal: str) -> None:
+    """Print the verdict as the first word, then details. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN.
+
+    With [backup] repo but without protect, it also reads that repository. If a restore from there would lack
+    archived log, the cluster is DEGRADED.
+
+    With --wait it exits 8 on timeout. With --for leader or voters=N, success is 0 even if the cluster is
+    DEGRADED.
+    """
+    is_goal, deadline = _condition(goal), time.monotonic() + wait_s
+    while True:
+        try:
+            report = Status(call.node.get("/admin/status").body)
+            if (is_reached := is_goal(report)) or time.monotonic() >= deadline:
+                break
+        except Unavailable:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_POLL_S)
+    _check_repo(call, report)
+    call.show(report, lambda: _status_text(report))
+    if wait_s and not is_reached:
+        raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
+    if not (wait_s and goal != "healthy"):
+        click.get_current_context().exit(_EXIT[report.verdict])
+
+
+def _condition(goal: str) -> Callable[[Status], bool]:
+    if goal == "leader":
+        return lambda report: bool(report.leader)
+    if goal == "healthy":
+        return lambda report: report.verdict == "SAFE"
+    name, _, number = goal.partition("=")
+    if name != "voters" or not number.isdecimal():
+        raise BadInput(f"invalid --for {goal!r}", remedy="use leader, healthy or voters=3")
+    return lambda r: r.verdict != "DOWN" and sum(m["role"] != "learner" for m in r["members"]) == int(number)
+
+
+def _check_repo(call: Call, report: Status) -> None:
+    """The leader does not know where an archive_command writes, so this reads [backup] repo for it."""
+    repo, archive = call.config.backup.repo if call.config else "", report.get("archive") or {}
+    if not repo or "repo" in archive or not archive.get("recoverable_until"):
+        return
+    found: list[dict[str, Any]] = []
+    reading = threading.Thread(target=lambda: found.append(_read_repo(call, report)), daemon=True)
+    reading.start()
+    reading.join(_READ_TIMEOUT_S)
+    result = found[0] if found else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run wal-verify"}
+    remedy = result.pop("remedy", "")
+    archive["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
+    if remedy and report.verdict == "SAFE":
+        report.update(verdict="DEGRADED", reason=result["error"], remedy=remedy)
+
+
+def _read_repo(call: Call, report: Status) -> dict[str, Any]:
+    from neumann.cli.directories import ArchiveOptions, find_source, places
+    from neumann.recovery.coverage import archived_in, recoverable
+    from neumann.recovery.summary import window_facts
+
+    try:
+        with places() as files:
+            found = recoverable(files, find_source(call, files, ArchiveOptions()), archived_in(report))
+    except (Unavailable, OSError) as error:
+        return {"error": f"cannot read the repository: {error}", "remedy": "run neumann-admin archive-check"}
+    except NeumannError as error:
+        return {"is_good": False, "error": error.message, "remedy": error.remedy or "run wal-verify"}
+    return {"is_good": True, "windows": [window_facts(window) for window in found]}
+
+
+def _rows(report: Status) -> Iterator[tuple[str, str]]:
+    """The lines of `status`."""
+    cause, _, redundancy = report.reason.rpartition("; ") if report.leader else (report.reason, "", "")
+    yield "cluster:", ", ".join(filter(None, (report.verdict, redundancy)))
+    yield from [("cause:", cause)] * bool(cause)
+    for number, member in enumerate(report.get("members", ())):
+        yield "" if number else "members:", _member_line(member)
+    protection = report.protection
+    if protection is not None:
+        yield "protection:", f"{protection.repository}, {_reach(protection)}"
+        yield "backups:", _backups(protection)
+    elif reach := _archive_reach(report):
+        yield "protection:", reach
+    yield from (("warning:", warning) for warning in _warnings(report))
+    yield from [("remedy:", report.remedy)] * bool(report.remedy)
+
+
+def _status_text(body: dict[str, Any]) -> str:
+    report = Status(body)
+    archive, protection = report.get("archive") or {}, report.protection
+    reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
+    lines = [f"{report.verdict:<8} {report.reason}{f'; if all are lost: {reach}' if reach else ''}"]
+    lines += [*_warnings(report), *map(_member_line, report.get("members", ()))]
+    if archive.get("on"):
+        lines.append(f"archive  through {output.count(archive['through'])}")
+    if archive.get("on") and "backlog_segments" in archive:  # only the leader knows
+        lines[-1] += f", {archive['backlog_segments']} files waiting, lag {archive['lag_seconds']:.0f} s"
+        lines[-1] += f", last {archive['last_file']} at {archive['last_success']}" * bool(
+            archive["last_file"]
+        )
+    if archive.get("last_error"):
+        lines.append(f"archive  last failure at {archive['last_failure']}: {archive['last_error']}")
+    lines += [f"backups  {_backups(protection)}"] if protection else []
+    lines += [f"remedy: {report.remedy}"] * bool(report.remedy)
+    return "\n".join(map(output.one_line, lines))
+
+
+def _reach(protection: ProtectionStatus) -> str:
+    if protection.window is None:
+        return "not restorable" if protection.broken else "not known to be restorable"
+    return f"restorable up to {f'{output.duration(protection.lag_s)} ago' if protection.lag_s else 'now'}"
+
+
+def _backups(protection: ProtectionStatus) -> str:
+    def when(result: StepResult | None) -> str:
+        if result is None:
+            return "never"
+        age = output.duration(max(0.0, time.time() - result.time_ns / 1e9))
+        return f"{'FAILED ' * bool(result.error)}{age} ago"
+
+    results = protection.last_backup, protection.last_verification, protection.last_drill
+    return "taken {}, verified {}, drill {}".format(*map(when, results))
+
+
+def _archive_reach(report: Status) -> str:
+    """What would be left without `protect` if all nodes were lost; "" from a node that knows no leader."""
+    archive = report.get("archive") or {}
+    if not archive.get("recoverable_until") or not archive["on"]:
+        text = "nothing is archived yet" if archive.get("on") else "no archive, only copies that you made"
+        return text if "recoverable_until" in archive else ""
+    age, repo = output.duration(max(0.0, archive["recoverable_age_s"])), archive.get("repo")
+    if repo is None:
+        return f"archived up to {age} ago, not checked: [backup] repo is not set"
+    if repo["windows"]:
+        return f"{repo['place']} is restorable up to {repo['windows'][-1]['last_time']} ({age} ago)"
+    return "" if repo["error"] == report.reason else f"{repo['place']}: {repo['error']}"
+
+
+def _warnings(report: Status) -> Iterator[str]:
+    if paused := report.get("paused"):
+        yield f"writes are paused until {paused['until']} by {paused['owner']}: {paused['reason']}"
+    if expires := report.get("certificate_expires"):
+        left_s = datetime.fromisoformat(expires).timestamp() - time.time()
+        if left_s < _EXPIRES_SOON_S:
+            what = f"{'ends' if left_s > 0 else 'has ended'} at {expires}"
+            yield f"the certificate chain of this node {what}: renew it, then neumann-admin reload"
+
+
+def _member_line(member: dict[str, Any]) -> str:
+    disk = f"disk {output.size(member['free_bytes'])} free" if member.get("free_bytes") is not None else ""
+    return f"{member['node_id']:<8} {member['role']:<8} {position(member):<28} {disk}".rstrip()

@@ -1,0 +1,75 @@
+"""Runs blocking calls to a repository in threads, so that a request that hangs delays nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from neumann.env.doors import Env, Lane
+from neumann.errors import NeumannError, Unavailable
+
+T = TypeVar("T")
+_THREADS_MAX = 32
+_SLOWEST_BYTES_PER_S = 256 * 1024
+
+
+class Calls:
+    """A pool of lanes for idempotent work.
+
+    A thread cannot be interrupted, and a timeout short enough for the RPO would never let a slow link finish.
+    So a call that takes too long is started again beside the first attempt, and the first result counts.
+    """
+
+    def __init__(self, env: Env) -> None:
+        self._env = env
+        self._idle: list[Lane] = []
+        self._busy = 0
+        self._is_closed = False
+
+    async def run(self, work: Callable[[], T], patience_s: float, size: int = 0) -> T:
+        """The result of `work`, which transfers about `size` bytes. Failures of the storage are raised as
+        NeumannError."""
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        attempts = 0
+        try:
+            while not result.done():
+                if not attempts or self._busy < _THREADS_MAX:
+                    lane = self._idle.pop() if self._idle else self._env.lane("protect")
+                    self._busy += 1
+                    attempts += 1
+                    lane.submit(work, partial(self._done, lane, result))
+                await asyncio.wait([result], timeout=patience_s + size / _SLOWEST_BYTES_PER_S)
+            return result.result()
+        finally:
+            if not result.cancel():
+                result.exception()  # the caller was cancelled just when an attempt had failed
+
+    def _done(self, lane: Lane, result: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
+        self._busy -= 1
+        if self._is_closed:
+            lane.close()
+        else:
+            self._idle.append(lane)
+        if result.done():
+            return
+        if error is None:
+            result.set_result(value)
+        else:
+            result.set_exception(storage_error(error) if isinstance(error, OSError) else error)
+
+    def close(self) -> None:
+        """End the idle threads now, and the others when their calls return."""
+        self._is_closed = True
+        while self._idle:
+            self._idle.pop().close()
+
+
+def storage_error(error: OSError) -> NeumannError:
+    """An error of the operating system, with the remedy for a repository."""
+    where = f"{error.filename}: " if error.filename else ""
+    remedy = "check that the repository is mounted and has free disk space"
+    if isinstance(error, PermissionError):
+        remedy = "give the user that runs neumann read and write permission in the repository"
+    return Unavailable(f"{where}{error.strerror or error}", remedy=remedy)

@@ -1,0 +1,59 @@
+"""The steps of protection that are failing now."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from neumann.upkeep.metrics import Protected
+
+_log = logging.getLogger("neumann.protection")
+_LABELS = {
+    "upload": "wal-receive",
+    "probe": "backup-list",
+    "backup": "backup-create",
+    "verify": "backup-verify",
+}
+"""The values of the label `verb` in neumann_backup_failures_total: the commands that do the same work."""
+_TOLERATED = {"upload": 2, "probe": 0}
+
+
+class Failure(NamedTuple):
+    """The last error of a step, and how many attempts in a row have failed."""
+
+    error: NeumannError
+    attempts: int
+
+
+class Failures:
+    """Counts and logs failures: the first one of a step, and then at doubling intervals."""
+
+    def __init__(self, metrics: Protected) -> None:
+        self.steps: dict[str, Failure] = {}
+        self._metrics = metrics
+
+    def add(self, step: str, error: NeumannError) -> int:
+        """Record a failed attempt, and return the number of them in a row."""
+        attempts = self.steps[step].attempts + 1 if step in self.steps else 1
+        self.steps[step] = Failure(error, attempts)
+        self._metrics.failures[_LABELS.get(step, step)] += 1
+        if attempts & (attempts - 1) == 0:
+            _log.warning("%s failed and will be retried (attempt %d): %s", step, attempts, error)
+        return attempts
+
+    def clear(self, step: str) -> None:
+        """Record a successful attempt."""
+        if (failure := self.steps.pop(step, None)) is not None:
+            _log.warning("%s works again after %d failed attempts", step, failure.attempts)
+
+    def is_failing(self, step: str) -> bool:
+        """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""
+        if (failure := self.steps.get(step)) is None:
+            return False
+        is_transient = type(failure.error) in (Unavailable, OutcomeUnknown)
+        return not is_transient or failure.attempts > _TOLERATED.get(step, 1)
+
+    def error(self, step: str) -> NeumannError | None:
+        """The error of the step's last attempt; None if that succeeded."""
+        return self.steps[step].error if step in self.steps else None

@@ -1,0 +1,171 @@
+"""The heavy steps of protection. They run in a worker process (env/jobs.py), at the lowest priority.
+
+A job is a small object with a method `run`. It and its result are pickled: both ends are this package, and
+they share nothing but a pipe.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from neumann.backends.base import Backend
+from neumann.backends.router import Backends
+from neumann.backup import expire, listing, retire, take, verify
+from neumann.backup.policy import Keep
+from neumann.backup.repository import RepositoryFiles
+from neumann.config import BackupConfig, Config
+from neumann.env.doors import Disk, Env, Openable, ReadableFile
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.status import Problem
+from neumann.protection.calls import storage_error
+from neumann.recovery.coverage import ClusterView
+from neumann.runtime import file_env
+
+T_co = TypeVar("T_co", covariant=True)
+_TOKEN_BYTES = 8
+
+
+class Job(Protocol[T_co]):
+    """Work on a repository."""
+
+    def run(self, repository: RepositoryFiles, env: Env) -> T_co:
+        """Do it, in the worker."""
+        ...
+
+
+@dataclass(frozen=True)
+class TakeBackup:
+    """Copies a published snapshot from `directory`. The leader has already proved that the repository's log
+    is a prefix of its own."""
+
+    config: Config
+    directory: str
+    count: take.RowCount
+    info: Mapping[str, object]
+
+    def run(self, repository: RepositoryFiles, env: Env) -> take.BackupResult:
+        return take.take_backup(repository, _LocalCluster(self, env.disk), env.clock, config=self.config)
+
+
+@dataclass(frozen=True)
+class Verify:
+    """Reads every row of one backup, and records the result. Returns the problems in one line."""
+
+    backup: str
+
+    def run(self, repository: RepositoryFiles, env: Env) -> str:
+        report = verify.verify(repository, verify.Scope(backup=self.backup, record=True), env=env)
+        return "; ".join(problem.message for problem in report.problems)
+
+
+@dataclass(frozen=True)
+class Expire:
+    """Applies the retention policy. Returns the number of deleted files."""
+
+    keep: Keep
+    timeline: str
+
+    def run(self, repository: RepositoryFiles, env: Env) -> int:
+        done = expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
+        return len(done.deleted)
+
+
+@dataclass(frozen=True)
+class FindConflict:
+    """Decides whether `latest` means this timeline."""
+
+    timeline: Timeline
+
+    def run(self, repository: RepositoryFiles, env: Env) -> Problem | None:
+        error = retire.latest_conflict(repository, self.timeline)
+        return Problem("timeline", error.message, error.remedy) if error is not None else None
+
+
+@dataclass(frozen=True)
+class ListBackups:
+    """The JSON document of `backup-list`."""
+
+    keep: Keep
+    cluster: ClusterView
+
+    def run(self, repository: RepositoryFiles, env: Env) -> dict[str, Any]:
+        report = verify.verify(repository, verify.QUICK, env=env, cluster=self.cluster)
+        return listing.listing_json(repository, self.keep, env.clock.wall_ns(), report)
+
+
+async def submit(env: Env, config: BackupConfig, location: str, job: Job[T_co], entry: str = "write") -> T_co:
+    """Run a job on the repository at `location`. Cancelling this kills the worker. The `entry` "read" has a
+    worker of its own, so that short jobs do not wait for a backup."""
+    request = pickle.dumps((config, location, job))
+    answer = await env.jobs.run(f"{__name__}:{entry}", {"request": request}, is_idle=True)
+    result: T_co = pickle.loads(answer["result"])
+    return result
+
+
+def backends_of(env: Env) -> Backends:
+    """`Env` is below backends/, so it knows them only as readable files."""
+    assert isinstance(env.backends, Backends)
+    return env.backends
+
+
+def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
+    """The backend at `location`, with the settings of [backup]. A directory need not exist."""
+    return backends_of(env).repository(location, config.encryption_key_file)
+
+
+def open_repository(env: Env, config: BackupConfig, location: str) -> RepositoryFiles:
+    """The repository at `location`, with the settings of [backup]."""
+    return RepositoryFiles(
+        backends_of(env), location, env.entropy.token(_TOKEN_BYTES), config.encryption_key_file
+    )
+
+
+def perform(env: Env, params: Mapping[str, Any]) -> dict[str, bytes]:
+    """The worker's side of `submit`."""
+    config, location, job = pickle.loads(params["request"])
+    try:
+        return {"result": pickle.dumps(job.run(open_repository(env, config, location), env))}
+    except OSError as error:
+        raise storage_error(error) from error
+    finally:
+        backends_of(env).close()
+
+
+def write(disk: Disk, params: Mapping[str, Any]) -> dict[str, bytes]:
+    """The entry point of a worker."""
+    return perform(file_env(), params)
+
+
+read = write
+
+
+class _LocalCluster:
+    """See take.Cluster. The leader has taken and counted the snapshot, and it archives its log itself."""
+
+    def __init__(self, job: TakeBackup, disk: Disk) -> None:
+        self._job = job
+        self._disk = disk
+
+    def snapshot(self) -> str:
+        return self._job.directory.rpartition("/")[2]
+
+    def files(self, snapshot_id: str) -> Openable:
+        return self
+
+    def open(self, path: str) -> ReadableFile:
+        return self._disk.open(f"{self._job.directory}/{path}")
+
+    def count(self, snapshot_id: str) -> take.RowCount:
+        return self._job.count
+
+    def info(self) -> Mapping[str, object]:
+        return self._job.info
+
+    def has_log_point(self, point: LogPoint) -> bool | None:
+        return None
+
+    def flush_archive(self) -> bool:
+        return False

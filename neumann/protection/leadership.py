@@ -1,0 +1,419 @@
+"""Protection during one term of one leader: it repairs the repository, takes backups, and reports the status.
+
+All decisions rest on the last probe, so a new leader needs nothing from the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from neumann.backends.base import Backend
+from neumann.backends.location import normalize
+from neumann.backup.checks import DRILL, Check
+from neumann.backup.policy import Keep
+from neumann.backup.repository import RepositoryFiles
+from neumann.backup.take import RowCount
+from neumann.errors import Corrupt, NeumannError, RefusedByState, WrongHistory
+from neumann.format import names
+from neumann.format.limits import ENCRYPTION_LEVEL
+from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, StepResult
+from neumann.node import status
+from neumann.node.node import Node
+from neumann.protection import jobs, log_files
+from neumann.protection.calls import Calls
+from neumann.protection.failures import Failures
+from neumann.protection.stream import POLL_S, Stream
+from neumann.protection.watch import View, Watch, wait_for
+from neumann.replica.replica import Replica
+from neumann.wal import SegmentInfo
+
+T = TypeVar("T")
+_log = logging.getLogger("neumann.protection")
+LAG_S_MAX = 5.0
+"""For SAFE, in addition to `upload_interval`."""
+_FRESH_S, _REFRESH_S = 3.0, 2.5
+_HISTORY_PATIENCE_S = 3.0
+_SCHEDULE_S = 1.0
+_QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
+_SNAPSHOT_TIMEOUT_S = 3600.0
+_ARCHIVER_FAILURES_MAX = 3
+_AUTOMATIC = "the leader is repairing this; to follow it: neumann-admin cluster-status --wait 300"
+_CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
+_WAIT = "wait a few seconds: neumann-admin cluster-status --wait 30"
+
+
+class Leadership:
+    """See the module. It works from its construction until `close`; `stream.finish` also afterwards."""
+
+    def __init__(self, node: Node, replica: Replica, calls: Calls) -> None:
+        self.replica = replica
+        self.term = replica.raft.term
+        self.settings = node.config.backup
+        self.location = normalize(self.settings.protect, "[backup] protect")
+        self._node = node
+        self._history = replica.manifest.history
+        self._clock = node.env.clock
+        self._calls = calls
+        self._opened: Backend | None = None
+        self._failures = Failures(replica.metrics.protected)
+        self.stream = Stream(replica, self._backend, calls, self._failures)
+        self._watch = Watch(replica, self.location, self._repository, self.stream, calls, self._failures)
+        self._is_requested = False
+        self._steps: list[tuple[str, str]] = []
+        """What remains to do after a backup: (step, backup id)."""
+        self._verified: tuple[str, float] | None = None
+        """The last backup that this leader took and verified, and when it started, on the elapsed clock."""
+        self._backup_started_s = 0.0
+        self._failed_backup: StepResult | None = None
+        self._reuploaded: set[str] = set()
+        watch = self._watch
+        loops = self._stream_log, watch.run, watch.decide_conflicts, watch.clean, self._maintain
+        self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
+
+    def serves(self, replica: Replica | None) -> bool:
+        """Whether this is the work for that replica and the repository that it is configured with now."""
+        now, own = self._node.config.backup, self.settings
+        is_same = (now.protect, now.encryption_key_file) == (own.protect, own.encryption_key_file)
+        return replica is self.replica and is_same
+
+    def cancel(self) -> list[asyncio.Task[None]]:
+        """Stop all work, and return the tasks that are ending. Each step may be interrupted at any point."""
+        for task in self._tasks:
+            task.cancel()
+        return self._tasks
+
+    def _backend(self) -> Backend:
+        """Blocks: the first call reads whether the repository is encrypted."""
+        if self.settings.encryption_key_file and self.replica.state.feature_level < ENCRYPTION_LEVEL:
+            raise RefusedByState(
+                "nothing is uploaded: an encrypted repository needs this release on all members",
+                remedy="upgrade every member, then run neumann-admin snapshot",
+            )
+        self._opened = self._opened or jobs.open_backend(self._node.env, self.settings, self.location)
+        return self._opened
+
+    def _repository(self) -> RepositoryFiles:
+        return jobs.open_repository(self._node.env, self.settings, self.location)
+
+    async def _keep_running(self, loop: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """An unexpected error is a bug. It must neither end protection nor leave the verdict SAFE."""
+        while True:
+            try:
+                await loop()
+            except Exception as error:
+                _log.exception("an unexpected error in %s", loop.__name__)
+                remedy = "restart the leader, and report this bug with its log"
+                self._failures.add("internal", NeumannError(repr(error), remedy=remedy))
+                self.stream.is_attached = False
+            await asyncio.sleep(_QUICK_PAUSE_S_MAX)
+            self._failures.clear("internal")
+
+    # --- the log -----------------------------------------------------------------------------------
+
+    async def _stream_log(self) -> None:
+        while not (self.replica.state.archiving.on and self.replica.archiving.archiver.has_history):
+            await asyncio.sleep(POLL_S / 5)
+        await self.stream.run()
+
+    async def upload(self, path: str, name: str) -> None:
+        """Upload a file for the archiver."""
+        if names.parse_history(name) is None:
+            await self.stream.upload_segment(path, name)
+            return
+        try:
+            await self._calls.run(
+                lambda: log_files.ensure_history(self._backend(), self._history, is_new=True),
+                _HISTORY_PATIENCE_S,
+            )
+        except NeumannError as error:
+            self._failures.add("upload", error)
+            raise
+        self._failures.clear("upload")
+
+    async def flush(self) -> None:
+        """Before a shutdown: wait until the repository can restore what is committed, or a step fails. A
+        single node also takes an overdue backup, because it may never run for longer."""
+        through, self.stream.is_hurried = self.replica.raft.commit_index, True
+        is_alone = len(self.replica.raft.voters) == 1
+        while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
+            view = self._watch.view
+            if view is not None and self.stream.index >= through:
+                is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
+                if view.fault or not (is_due or self._damage(view)):
+                    return
+            await asyncio.sleep(POLL_S / 5)
+
+    def unfinished(self) -> str:
+        """Why the repository cannot restore this timeline although it has the newest log; "" if it can."""
+        return self._damage(self._watch.view) if self._watch.view is not None else ""
+
+    # --- repairs and backups -----------------------------------------------------------------------
+
+    def request_backup(self) -> None:
+        """Take a backup now."""
+        self._is_requested = True
+        self._watch.changed.set()
+
+    async def _maintain(self) -> None:
+        attempts = 0
+        while True:
+            await wait_for(self._watch.changed, _SCHEDULE_S)
+            view = self._watch.view
+            if view is None or self._is_blocked(view):
+                continue
+            self._publish(view)
+            if (work := self._next_work(view)) is None:
+                attempts = 0
+                continue
+            step, run = work
+            self._is_requested &= step != "backup"
+            try:
+                await run()
+                self._failures.clear(step)
+            except NeumannError as error:
+                if not self.replica.leads:
+                    continue
+                self._failures.add(step, error)
+                if step == "backup":
+                    self._failed_backup = StepResult("", self._clock.wall_ns(), str(error))
+            await self._watch.refresh()
+            if self._steps and step not in self._failures.steps:
+                continue
+            # A repair that never helps must not fill the repository with backups.
+            attempts = attempts + 1 if step in self._failures.steps or self.unfinished() else 0
+            if attempts > 1:
+                await self._pause(attempts)
+
+    async def _pause(self, attempts: int) -> None:
+        pause_s = (
+            min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
+        )
+        until_s = self._watch.now_s + pause_s
+        while self._watch.now_s < until_s and not self._is_requested:
+            await asyncio.sleep(_SCHEDULE_S)
+
+    def _is_blocked(self, view: View) -> bool:
+        """Whether nothing may be written now."""
+        is_foreign = view.fault is not None and view.fault.step == "second-writer"
+        is_unreadable = not self.stream.is_attached or "probe" in self._failures.steps
+        return is_foreign or is_unreadable or not self.replica.leads or self.replica.state.ended is not None
+
+    def _next_work(self, view: View) -> tuple[str, Callable[[], Coroutine[Any, Any, None]]] | None:
+        base = view.findings.base
+        if base is not None and base.is_changed:
+            return "verify", lambda: self._verify(base.backup)
+        if self._steps and base is not None and self._steps[0] == ("verify", base.backup):
+            return "verify", lambda: self._verify(base.backup)
+        if segments := self._segments_to_repair(view):
+            return "repair", lambda: self._upload_again(segments)
+        if self._damage(view) or self._is_requested or self._is_backup_due(view):
+            return "backup", self._back_up
+        if self._steps:
+            return "expire", self._expire
+        for step in ("backup", "verify", "repair"):  # nothing needs them any more
+            self._failures.clear(step)
+        self._reuploaded.clear()
+        return None
+
+    def _damage(self, view: View) -> str:
+        """Why `latest` cannot be restored from the repository, or ""."""
+        base, timeline = view.findings.base, self._history.timeline
+        if base is None:
+            return f"{self.location} has no complete backup of timeline {timeline}"
+        if base.is_changed:
+            return f"a table file of backup {base.backup} has changed in {self.location}"
+        if (check := view.findings.last_check(base.backup)) is not None and check.error:
+            return f"backup {base.backup} failed its last check: {check.error}"
+        lost = self.replica.archiving.archiver.given_up_through
+        if hole := view.hole or (lost if lost > view.end else 0):
+            return f"the log of timeline {timeline} in {self.location} is missing or corrupt at index {hole}"
+        return ""
+
+    def _segments_to_repair(self, view: View) -> list[SegmentInfo]:
+        """The missing and corrupt segments, if this node still has them all and has not tried in vain."""
+        wal, found = self.replica.wal, view.findings
+        if not view.hole or found.base is None or view.hole <= wal.base.index:
+            return []
+        missing = [
+            segment
+            for segment in wal.segments()
+            if view.hole <= segment.first_index <= segment.last_index <= self.replica.state.archiving.through
+            and found.segments.get(segment.first_index) is None
+        ]
+        return [] if any(segment.name in self._reuploaded for segment in missing) else missing
+
+    async def _upload_again(self, segments: list[SegmentInfo]) -> None:
+        for segment in segments:
+            self._reuploaded.add(segment.name)
+            await self.stream.upload_segment(segment.path, segment.name)
+            _log.warning("uploaded %s again: it was missing or corrupt in %s", segment.name, self.location)
+
+    def _is_backup_due(self, view: View) -> bool:
+        config = self._node.config.backup
+        if not config.backup_every:
+            return False
+        ages = self._verified_ages_s(view)
+        return min(ages, default=config.backup_every) >= config.backup_every or (
+            0 < config.backup_log_bytes < view.findings.log_bytes
+        )
+
+    def _verified_ages_s(self, view: View) -> list[float]:
+        """The age of the newest verified backup, by each clock that can tell. After a clock was wrong, the
+        backup's own time may never look right."""
+        if (verified := self._newest_verified(view)) is None:
+            return []
+        ages = [(self._clock.wall_ns() - verified.time_ns) / 1e9]
+        if self._verified is not None and self._verified[0] == verified.backup:
+            ages.append(self._watch.now_s - self._verified[1])
+        return [age for age in ages if age >= 0]
+
+    def _backup_age_s(self, view: View) -> float:
+        """The age of the newest verified backup, or of the timeline if there is none."""
+        if self._newest_verified(view) is None:
+            return (self._clock.wall_ns() - self._history.records[-1].time_ns) / 1e9
+        return min(self._verified_ages_s(view), default=0.0)
+
+    def _newest_verified(self, view: View) -> StepResult | None:
+        """With the time of the backup, not of its check."""
+        found = view.findings
+        last = {check.backup: check for check in reversed(found.checks.values())}
+        if found.base is not None and found.base.backup in last and not last[found.base.backup].error:
+            return StepResult(found.base.backup, found.base.time_ns)
+        base_index = found.base.point.index if found.base is not None else 0
+        good = [
+            check
+            for check in found.checks.values()
+            if check.kind != DRILL
+            and check.index < base_index
+            and not (check.error or last[check.backup].error)
+        ]
+        newest = max(good, key=lambda check: check.index, default=None)
+        return StepResult(newest.backup, newest.time_ns) if newest is not None else None
+
+    async def _back_up(self) -> None:
+        node, self._backup_started_s = self._node, self._watch.now_s
+        snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
+        while (counted := await node.counts.ask(snapshot))["rows"] is None:
+            pass  # each call waits for some seconds
+        count = RowCount(counted["rows"], counted["content_digest"], counted["node_id"])
+        info = status.cluster_info(self.replica, count.rows)
+        taken = await self._submit(
+            jobs.TakeBackup(node.config, f"{node.paths.snapshots}/{snapshot}", count, info)
+        )
+        _log.info("backup-create: %s, %d rows, %d bytes copied", taken.id, taken.rows, taken.moved_bytes)
+        self._failed_backup, self._steps = None, [("verify", taken.id), ("expire", taken.id)]
+
+    async def _verify(self, backup: str) -> None:
+        problems = await self._submit(jobs.Verify(backup))
+        if is_own := ("verify", backup) in self._steps:
+            self._steps.remove(("verify", backup))
+        if problems:
+            raise Corrupt(problems, remedy="check the storage of the repository")
+        if is_own:
+            self._verified = backup, self._backup_started_s
+        _log.info("backup-verify: %s is intact", backup)
+
+    async def _expire(self) -> None:
+        keep = Keep.of(self._node.config.backup)
+        deleted = await self._submit(jobs.Expire(keep, str(self._history.timeline)))
+        self._steps.clear()
+        _log.info("expire: %d files deleted", deleted)
+
+    async def _submit(self, job: jobs.Job[T]) -> T:
+        return await jobs.submit(self._node.env, self.settings, self.location, job)
+
+    # --- the status --------------------------------------------------------------------------------
+
+    async def refresh(self) -> None:
+        """Probe if the last probe is some seconds old, and let a new leader finish its first steps. Waits for
+        a bounded time: a repository that hangs must not hang the status."""
+        try:
+            async with asyncio.timeout(_REFRESH_S):
+                await self._watch.refresh(_FRESH_S)
+                while {problem.step for problem in self.status().problems} == {"starting"}:
+                    await asyncio.sleep(POLL_S / 5)
+        except TimeoutError:
+            return
+
+    def status(self) -> ProtectionStatus:
+        """The one status that every interface shows."""
+        stream, view = self.stream, self._watch.view
+        limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
+        problems = tuple(self._problems(view, limit_s))
+        errors = (self._failures.error(step) for step in ("upload", "probe"))
+        is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(
+            problem.step in ("restore", "second-writer") for problem in problems
+        )
+        base = view.findings.base if view is not None else None
+        window = None
+        if base is not None and not is_broken and not self._watch.is_stale and stream.is_proven:
+            last = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
+            window = RestorableWindow(
+                str(self._history.timeline), base.point.index, last[0], base.time_ns, last[1]
+            )
+        checks = list(view.findings.checks.values()) if view is not None else []
+        lag_s = stream.lag_s if stream.lag_s is not None else self.replica.archiving.archiver.lag().seconds
+        return ProtectionStatus(
+            repository=self.location,
+            problems=problems,
+            window=window,
+            lag_s=round(lag_s, 3),
+            lag_limit_s=limit_s,
+            broken=is_broken,
+            last_upload_ns=stream.uploaded_ns,
+            last_probe_ns=view.wall_ns if view is not None else 0,
+            last_backup=self._failed_backup
+            or (StepResult(base.backup, base.time_ns) if base and base.backup else None),
+            last_verification=_result(next((check for check in checks if check.kind != DRILL), None)),
+            last_drill=_result(next((check for check in checks if check.kind == DRILL), None)),
+        )
+
+    def _problems(self, view: View | None, limit_s: float) -> Iterator[Problem]:
+        """The most fundamental one comes first: its remedy is the cluster's."""
+        failures, lag_s = self._failures, self.stream.lag_s
+        if view is not None and view.fault is not None:
+            yield view.fault
+        messages = {view.fault.cause} if view is not None and view.fault is not None else set()
+        failing = [step for step in failures.steps if failures.is_failing(step)]
+        for step in sorted(failing, key=lambda step: step != "upload"):
+            if (error := failures.steps[step].error).message not in messages:
+                messages.add(error.message)
+                yield Problem(step, f"{step} fails: {error.message}", error.remedy or _CHECK_STORAGE)
+        archiver = self.replica.archiving.archiver.status
+        if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
+            yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
+        if lag_s is not None and lag_s > limit_s:
+            yield Problem(
+                "lag", f"{self.location} lacks the writes of the last {lag_s:.0f} s", _CHECK_STORAGE
+            )
+        if view is None or lag_s is None or not self.stream.is_proven:
+            if not failing:
+                yield Problem(
+                    "starting", f"the leader has not yet confirmed the log in {self.location}", _WAIT
+                )
+        elif self._watch.is_stale and not failing:
+            yield Problem("probe", f"{self.location} does not respond", _CHECK_STORAGE)
+        if view is None:
+            return
+        if damage := self._damage(view):
+            yield Problem("restore", f"the latest state cannot be restored: {damage}", _AUTOMATIC)
+        if (conflict := self._watch.conflict) is not None:
+            yield conflict
+        every_s = self._node.config.backup.backup_every
+        if 0 < 2 * every_s <= (age_s := self._backup_age_s(view)):
+            cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
+            yield Problem("backup-age", cause, "neumann-admin backup-create && neumann-admin backup-verify")
+
+    def _publish(self, view: View) -> None:
+        """Update the metrics that a node keeps after it has stopped leading."""
+        metrics, base = self.replica.metrics.protected, view.findings.base
+        metrics.backup_ns = base.time_ns if base is not None else 0
+        good = next((check for check in view.findings.checks.values() if not check.error), None)
+        metrics.proven_ns, metrics.proven_by = (good.ended_ns, good.kind) if good else (0, "")
+
+
+def _result(check: Check | None) -> StepResult | None:
+    return StepResult(check.backup, check.ended_ns, check.error) if check is not None else None

@@ -1,0 +1,212 @@
+"""Blocking operations on `wal/` in a repository. Each can be repeated, and can run twice concurrently."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NamedTuple
+
+from neumann.backends.base import Backend, Entry
+from neumann.backup.guard import lost_history
+from neumann.errors import Corrupt, WrongHistory
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format.frame import FrameHeader
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.format.segment import SEGMENT_HEADER_BYTES, decode_header
+from neumann.snapshot.segment_file import (
+    SEAL_BYTES_MAX,
+    End,
+    headers_of,
+    scan_segment,
+    seal_frame,
+    whole_frames,
+)
+
+PAGE = 1000
+_OWNER_CANDIDATES = 10
+OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
+
+
+class LogEnd(NamedTuple):
+    """The end of a timeline's log after some index.
+
+    `last` is its last frame, or None if there is none. `parts` has the size of each part after the last
+    segment. `open_part` is the one that ends with `last`, if more frames can be appended to it.
+    """
+
+    last: FrameHeader | None
+    parts: dict[str, int]
+    open_part: str
+
+
+class Uploaded(NamedTuple):
+    """A segment that is known to be intact while it has this entry in a listing."""
+
+    last: FrameHeader
+    entry: Entry
+
+
+def key_of(name: str) -> str:
+    """The key of a log file in the repository."""
+    return f"{names.WAL}/{name}"
+
+
+def first_index_of(name: str) -> int:
+    """The first index in the name of a segment or part."""
+    parsed = names.parse_segment(name) or names.parse_part(name)
+    assert parsed is not None
+    return parsed[1]
+
+
+def after_index(timeline: Timeline, index: int) -> str:
+    """A name that sorts after all segments and parts that begin at `index`, and before later ones."""
+    return f"{names.segment_name(timeline, index)}~"
+
+
+def second_writer(backend: Backend, timeline: Timeline, index: int) -> WrongHistory:
+    """The error for a log that is not a prefix of this node's."""
+    return WrongHistory(
+        f"the log of timeline {timeline} in {backend.location} differs from this cluster's log at index "
+        f"{index}: a copy of this cluster has written there, or this cluster is such a copy",
+        remedy=f"one of the two needs its own repository: {OWN_REPOSITORY}",
+    )
+
+
+def ensure_history(backend: Backend, history: History, *, is_new: bool = False) -> bool:
+    """Make sure that the repository has the timeline's history file. True if it had to be written.
+
+    A directory without that file may be a volume that is not mounted. There it is created only for a timeline
+    that `is_new`, and that is either the cluster's first or continues an archive.
+    """
+    key, data = key_of(names.history_name(history.timeline)), history_format.encode(history)
+    try:
+        stored = backend.read(key)
+        if stored is not None and stored.data == data:
+            return False
+        if stored is not None:
+            owner = history_format.decode(stored.data, backend.path(key)).cluster_id
+            raise _other_cluster(backend, owner)
+    except Corrupt:
+        backend.write(key, data)
+        return True
+    if (found := _owner(backend)) and found != history.cluster_id:
+        raise _other_cluster(backend, found)
+    if backend.capabilities.directories and not (is_new and (found or len(history.records) == 1)):
+        raise lost_history(backend.location, history.timeline)
+    backend.make_directory()
+    backend.probe(repair=True)
+    with contextlib.suppress(FileExistsError):
+        backend.create(key, data)
+    return True
+
+
+def _owner(backend: Backend) -> bytes:
+    """The cluster id in the first readable log file; b"" if there is none."""
+    for name in backend.list(names.WAL, limit=_OWNER_CANDIDATES):
+        key = key_of(name)
+        with contextlib.suppress(Corrupt, FileNotFoundError):
+            if names.parse_history(name) and (stored := backend.read(key)) is not None:
+                return history_format.decode(stored.data, backend.path(key)).cluster_id
+            if names.parse_segment(name) or names.parse_part(name):
+                return decode_header(backend.read_range(key, 0, SEGMENT_HEADER_BYTES), key).cluster_id
+    return b""
+
+
+def _other_cluster(backend: Backend, owner: bytes) -> WrongHistory:
+    return WrongHistory(
+        f"{backend.location} is the repository of another cluster, {owner.hex()}",
+        remedy=f"{OWN_REPOSITORY}; or, to bring that cluster back, stop all nodes, run neumann-admin rejoin "
+        "on each, and wal-replay --until latest on one",
+    )
+
+
+def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:
+    """The last frame of a sealed segment, from the end of its file. None if that is missing or corrupt."""
+    key = key_of(name)
+    try:
+        size = entry.size if backend.capabilities.exact_sizes else backend.open(key, entry).size()
+        if entry.kind != "file" or size <= SEGMENT_HEADER_BYTES:
+            return None
+        frame = seal_frame(backend.read_range(key, max(0, size - SEAL_BYTES_MAX), SEAL_BYTES_MAX))
+    except (Corrupt, FileNotFoundError):
+        return None
+    return frame.header if frame is not None else None
+
+
+def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
+    """(last intact frame, whether nothing follows it). None if the part is missing or has no such frame."""
+    try:
+        if (stored := backend.read(key_of(name))) is None:
+            return None
+        size = whole_frames(stored.data, name).bytes
+    except Corrupt:
+        return None
+    frames = headers_of(stored.data[:size], name)
+    return (frames[-1], size == len(stored.data)) if frames else None
+
+
+def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
+    """Find the end of the log after `archived_index`. This takes four requests at any age of the repository:
+    history, listing, the end of the last segment, and the last part."""
+    ensure_history(backend, history)
+    timeline = history.timeline
+    listed: dict[str, Entry] = {}
+    after = after_index(timeline, archived_index)
+    while after < names.history_name(timeline):
+        page = backend.list(names.WAL, after=after, limit=PAGE)
+        listed |= page
+        if len(page) < PAGE:
+            break
+        after = max(page)
+    segments = [name for name in listed if (found := names.parse_segment(name)) and found[0] == timeline]
+    last = next(filter(None, (read_seal(backend, name, listed[name]) for name in reversed(segments))), None)
+    parts = {
+        name: entry.size
+        for name, entry in listed.items()
+        if (found := names.parse_part(name))
+        and found[0] == timeline
+        and found[1] > (last.last_index if last else 0)
+    }
+    for name in sorted(parts, reverse=True):
+        if (read := read_part(backend, name)) is not None:
+            can_grow = read[1] and backend.capabilities.append and not names.is_tail_name(name)
+            return LogEnd(read[0], parts, name if can_grow else "")
+        backend.remove(key_of(name))  # it holds nothing, and the next part needs its name
+        del parts[name]
+    return LogEnd(last, parts, "")
+
+
+def put_segment(backend: Backend, history: History, name: str, data: bytes, source: str) -> Uploaded:
+    """Store a sealed segment that was read from `source`. It replaces a corrupt
+    file, but never an intact one."""
+    scan, seal = scan_segment(data, source, bodies=True), seal_frame(data[-SEAL_BYTES_MAX:])
+    if scan.end is not End.SEALED or seal is None:
+        raise Corrupt(scan.damage, remedy="run neumann-admin verify-checksums on the leader")
+    ensure_history(backend, history)
+    key = key_of(name)
+    try:
+        backend.create(key, data)
+    except FileExistsError:
+        stored = _read_intact(backend, name)
+        if stored not in (b"", data):
+            raise second_writer(backend, history.timeline, scan.header.first_index) from None
+        if not stored or not backend.sync(key):
+            backend.write(key, data)
+    return Uploaded(seal.header, backend.stat(key))
+
+
+def is_intact(backend: Backend, name: str) -> bool:
+    """Download a segment and verify every byte."""
+    return bool(_read_intact(backend, name))
+
+
+def _read_intact(backend: Backend, name: str) -> bytes:
+    """A segment's bytes; b"" if it is missing, corrupt, or another segment under this name."""
+    try:
+        stored = backend.read(key_of(name))
+        scan = scan_segment(stored.data if stored else b"", name, bodies=True)
+    except Corrupt:
+        return b""
+    is_named = names.segment_name(scan.header.timeline, scan.header.first_index) == name
+    return stored.data if stored and is_named and scan.end is End.SEALED else b""

@@ -1,0 +1,277 @@
+"""Reads what a restore of `latest` needs from a repository, in about ten requests at any age.
+
+That is the newest complete backup of the timeline, its checks, and the log after it. A listing gives only the
+first index of each segment, so the end of each unknown segment is read once. What was read is cached in the
+record `log/seals-<timeline>`, for the next leader. A file that differs from its cached listing entry is read
+completely. Losing the cache only costs requests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from neumann.backends.base import Entry
+from neumann.backends.prefetch import Prefetcher
+from neumann.backup.checks import Check, check_names, read_check
+from neumann.backup.repository import LOG, RepositoryFiles
+from neumann.errors import ColdObject, Corrupt
+from neumann.format import manifest as manifest_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import LogPoint, Timeline
+from neumann.protection import log_files
+from neumann.protection.log_files import PAGE, after_index
+
+_SHORT_PAGE = 50
+_CANDIDATES_MAX = 4
+_NEW_CHECKS_MAX = 3
+_NEW_SEGMENTS_MAX = 1000
+_UNSAVED_MAX = 4
+_RESTORE_JUMP = 100_000_000
+"""A restore advances the index by at least ten times as much."""
+
+
+class Base(NamedTuple):
+    """The state that a restore starts from. `backup` is "" for the empty state of a new cluster.
+    `is_changed`: one of its table files has changed since the backup was last checked."""
+
+    backup: str
+    point: LogPoint
+    time_ns: int
+    is_changed: bool = False
+
+
+@dataclass(slots=True)
+class Findings:
+    """What a probe found. The next probe takes it as its cache.
+
+    segments      the last point of each segment after the base, by first index; None if it is corrupt
+    checks        the newest checks of this timeline's backups by record name, newest first
+    others        names that show other timelines, if one may compete for `latest`
+    activity      the newest log file of each of them
+    is_complete   False if there were too many unknown segments for one probe
+    """
+
+    base: Base | None = None
+    segments: dict[int, LogPoint | None] = field(default_factory=dict)
+    log_bytes: int = 0
+    parts: dict[str, int] = field(default_factory=dict)
+    checks: dict[str, Check] = field(default_factory=dict)
+    others: frozenset[str] = frozenset()
+    activity: frozenset[str] = frozenset()
+    is_complete: bool = True
+    cache: dict[str, list[Any]] = field(default_factory=dict)
+    unsaved: int = 0
+
+    @property
+    def end(self) -> int:
+        """The last index that the base and the sealed segments reach without a gap."""
+        index = self.base.point.index if self.base is not None else 0
+        while (seal := self.segments.get(index + 1)) is not None and seal.index > index:
+            index = seal.index
+        return index
+
+    def last_check(self, backup: str) -> Check | None:
+        """The newest check of a backup."""
+        return next((check for check in self.checks.values() if check.backup == backup), None)
+
+
+def probe(
+    repository: RepositoryFiles,
+    history: History,
+    commit_index: int,
+    before: Findings | None,
+    uploaded: Mapping[str, log_files.Uploaded],
+) -> Findings:
+    """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
+    segments that the caller has written since then."""
+    log_files.ensure_history(repository.backend, history)
+    repository.backend.probe(repair=True)
+    record = f"seals-{history.timeline}"
+    before = before or Findings(cache=repository.read_cache(LOG, record).get("files", {}))
+    known = {
+        name: [one.entry.size, one.entry.version, *one.last.end, one.last.time_ns]
+        for name, one in uploaded.items()
+    }
+    before = replace(before, cache=before.cache | known, unsaved=before.unsaved + len(known))
+    run = _Probe(repository, history, before)
+    backups = sorted(filter(None, map(names.parse_snapshot, run.backend.list(names.SNAPSHOTS))), reverse=True)
+    highest = commit_index + _RESTORE_JUMP
+    own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
+    run.find_base(own)
+    listed = run.list_log()
+    run.read_log(listed)
+    run.find_others(listed, [names.snapshot_name(*one) for one in backups if one[0] >= highest])
+    if run.found.unsaved > _UNSAVED_MAX:
+        repository.write_record(LOG, record, {"files": run.found.cache})
+        run.found.unsaved = 0
+    return run.found
+
+
+class _Probe:
+    def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
+        self.backend = repository.backend
+        self.found = Findings(unsaved=before.unsaved)
+        self._repository = repository
+        self._history = history
+        self._before = before
+
+    def _remember(self, key: str, value: list[Any], *, is_urgent: bool = False) -> None:
+        self.found.cache[key] = value
+        if self._before.cache.get(key) != value:
+            self.found.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
+
+    # --- the base backup ---------------------------------------------------------------------------
+
+    def find_base(self, backups: list[str]) -> None:
+        """Choose as a restore does: the newest complete backup, or else the empty state."""
+        history, pool = self._history, None
+        for backup in backups[:_CANDIDATES_MAX]:
+            directory = f"{names.SNAPSHOTS}/{backup}"
+            try:
+                stored = self.backend.read(f"{directory}/{names.MANIFEST}")
+                manifest = manifest_format.decode(stored.data, directory) if stored else None
+            except Corrupt:
+                continue
+            if manifest is None or manifest.history != history:
+                continue
+            wanted = [names.table_name(ref.digest) for ref in manifest.tables]
+            files = self._entries(directory) if wanted else {}
+            if any(name not in files for name in wanted):
+                pool = self._entries(names.TABLES) if pool is None else pool
+                files = pool | files
+            if all(name in files for name in wanted):
+                check = self._read_checks(backups, backup)
+                is_changed = self._have_changed(f"{backup} {check}", dict(files[name] for name in wanted))
+                self.found.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
+                return
+        if not history.base.index:
+            self.found.base = Base("", history.base, 0)
+        self._read_checks(backups, "")
+
+    def _entries(self, directory: str) -> dict[str, tuple[str, Entry]]:
+        return {name: (f"{directory}/{name}", entry) for name, entry in self.backend.list(directory).items()}
+
+    def _have_changed(self, check: str, tables: Mapping[str, Entry]) -> bool:
+        """Compare table files with their first listing after the backup's last check."""
+        if cold := [key for key, entry in tables.items() if entry.is_cold]:
+            raise self.backend.cold_error(cold)
+        now = [[entry.size, entry.version] for entry in tables.values()]
+        first = self._before.cache.get(check, now)
+        self._remember(check, first, is_urgent=True)
+        return first != now
+
+    def _read_checks(self, backups: list[str], base: str) -> str:
+        """Read a few more checks than last time. Returns the record name of the base's last one."""
+        own = [(name, backup) for name, backup in check_names(self._repository) if backup in backups]
+        last_of_base = next((name for name, backup in own if backup == base), "")
+        unread = [name for name, _ in own if name not in self._before.checks][:_NEW_CHECKS_MAX]
+        for name, _ in own:
+            check = self._before.checks.get(name)
+            if check is None and (name in unread or name == last_of_base):
+                check = read_check(self._repository, name)
+            if check is not None and check.timeline in ("", str(self._history.timeline)):
+                self.found.checks[name] = check
+        return last_of_base
+
+    # --- the log -----------------------------------------------------------------------------------
+
+    def list_log(self) -> dict[str, Entry]:
+        """List wal/, skipping this timeline's log before the base, and older ones before their last file."""
+        history, base = self._history, self.found.base
+        starts = {
+            one.parent: after_index(one.parent, one.fork_index) for one in history.records if one.parent
+        }
+        starts[history.timeline] = after_index(
+            history.timeline, (base or Base("", history.base, 0)).point.index
+        )
+        for name in self._before.cache:
+            if (parsed := _parse(name)) is not None and parsed[0] != history.timeline:
+                starts[parsed[0]] = after_index(parsed[0], parsed[1] - 1)
+        listed: dict[str, Entry] = {}
+        after, limit = "", _SHORT_PAGE
+        while True:
+            page = self.backend.list(names.WAL, after=after, limit=limit)
+            listed |= page
+            if len(page) < limit:
+                return listed
+            after, limit = max(page), PAGE
+            if (parsed := _parse(after)) is not None and starts.get(parsed[0], "") > after:
+                after = starts[parsed[0]]
+                limit = PAGE if parsed[0] == history.timeline else _SHORT_PAGE
+
+    def read_log(self, listed: Mapping[str, Entry]) -> None:
+        """Find the segments and parts after the base."""
+        found, timeline = self.found, self._history.timeline
+        after = (found.base.point if found.base is not None else self._history.base).index
+        own = {
+            name: one[1] for name in listed if (one := _parse(name)) and one[0] == timeline and one[1] > after
+        }
+        found.parts = {name: listed[name].size for name in own if name.endswith(names.PART)}
+        segments = {name: listed[name] for name in own if name not in found.parts}
+        found.log_bytes = sum(entry.size for entry in segments.values())
+        for name, end in self._read_ends(segments):
+            found.segments[own[name]] = LogPoint(*end[:3]) if end else None
+
+    def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, list[int]]]:
+        """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
+        cache = self._before.cache
+        unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
+        self.found.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
+        unknown = unknown[:_NEW_SEGMENTS_MAX]
+        threads = min(self.backend.capabilities.parallel_reads, len(unknown) // _UNSAVED_MAX + 1)
+        with contextlib.closing(Prefetcher(self._repository.files, threads)) as fetcher:
+            ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)
+            read = dict(zip(unknown, ends, strict=True))
+        for name, entry in files.items():
+            end = read[name] if name in read else cache[name][2:] if name in cache else None
+            if end is not None:
+                self._remember(name, [entry.size, entry.version, *end], is_urgent=not end)
+            yield name, [] if end is None or entry.is_cold else end
+
+    def _read_end(self, name: str, entry: Entry) -> list[int] | None:
+        """None if the file cannot be read now, although the repository can."""
+        try:
+            if name.endswith(names.PART):
+                last = (log_files.read_part(self.backend, name) or (None,))[0]
+            elif name in self._before.cache and not log_files.is_intact(self.backend, name):
+                last = None
+            else:
+                last = log_files.read_seal(self.backend, name, entry)
+        except ColdObject:
+            return None
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.EACCES):
+                raise
+            return None
+        return [*last.end, last.time_ns] if last else []
+
+    # --- other timelines ---------------------------------------------------------------------------
+
+    def find_others(self, listed: Mapping[str, Entry], higher_backups: list[str]) -> None:
+        """Rule out the usual case: ancestors that ended before this timeline was created."""
+        history = self._history
+        retired = set(filter(None, map(names.parse_retired, listed)))
+        newest = {one[0]: name for name in listed if (one := _parse(name)) and one[0] != history.timeline}
+        known = {*filter(None, map(names.parse_history, listed)), *newest}
+        ancestors = {record.timeline for record in history.records[:-1]}
+        ends = dict(self._read_ends({name: listed[name] for name in newest.values()}))
+        created_ns = history.records[-1].time_ns
+        suspects = {
+            timeline
+            for timeline in known - retired - {history.timeline}
+            if timeline not in ancestors
+            or (timeline in newest and not 0 < (ends[newest[timeline]] or [0])[-1] <= created_ns)
+        }
+        if suspects or higher_backups or history.timeline in retired:
+            markers = [name for name in listed if names.parse_history(name) or names.parse_retired(name)]
+            self.found.others = frozenset([*markers, *higher_backups[:1]])
+            self.found.activity = frozenset(newest[timeline] for timeline in suspects if timeline in newest)
+
+
+def _parse(name: str) -> tuple[Timeline, int] | None:
+    return names.parse_segment(name) or names.parse_part(name)

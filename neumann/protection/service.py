@@ -1,0 +1,128 @@
+"""`Protection`: carries out `[backup] protect` for a node. It reaches the node directly, never by a port."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from neumann.errors import NeumannError, Unavailable
+from neumann.format.status import ProtectionStatus
+from neumann.node.node import Node
+from neumann.protection.calls import Calls
+from neumann.protection.jobs import backends_of
+from neumann.protection.leadership import Leadership
+from neumann.replica.replica import Replica
+
+_log = logging.getLogger("neumann.protection")
+_POLL_S, _UNUSED_POLL_S = 0.05, 2.0
+_WARM_UP_PATIENCE_S = 3600.0
+
+
+class Protection:
+    """Works from `start` until the node stops. Without `protect` it only waits for a reload that sets it.
+
+    It is the node's `Protector` (replica/archiving.py), so the node's status and shutdown include it.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._calls = Calls(node.env)
+        self._leadership: Leadership | None = None
+        self._replica: Replica | None = None
+        self._is_leading = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_closed = False
+
+    def start(self) -> None:
+        """Attach to the node. `Node.stop` archives the tail of the log and then closes this."""
+        self._node.host.protector = self
+        self._tasks.append(asyncio.get_running_loop().create_task(self._supervise()))
+
+    async def close(self) -> None:
+        """Stop all work. The node calls this."""
+        self._is_closed = True
+        await self._end_leadership()
+        self._calls.close()
+
+    async def _supervise(self) -> None:
+        if self._node.config.backup.protect:
+            await self._warm_up()
+        while True:
+            self._current()
+            await asyncio.sleep(_POLL_S if self._node.config.backup.protect else _UNUSED_POLL_S)
+
+    async def _warm_up(self) -> None:
+        """Load the backend on a follower too. After an election, that time would add to the data loss."""
+        env, config = self._node.env, self._node.config.backup
+        try:
+            await self._calls.run(lambda: backends_of(env).backend(config.protect), _WARM_UP_PATIENCE_S)
+        except NeumannError as error:
+            _log.warning("[backup] protect will not work on this node: %s", error)
+
+    def _current(self) -> Leadership | None:
+        """Start or end the leader's work as the node's role and configuration require."""
+        replica, config, old = self._node.replica, self._node.config.backup, self._leadership
+        self._replica = replica or self._replica  # the node forgets it before `finish`
+        if replica is None or replica.has_ended or replica.raft.role != "leader" or self._is_closed:
+            replica = None
+        if replica is not None and not (config.protect and replica.archiving.is_active):
+            replica = None
+        if old is not None and self._is_leading:
+            if old.serves(replica) and old.term == old.replica.raft.term:
+                return old
+            self._is_leading = False
+            self._tasks = [task for task in (*self._tasks, *old.cancel()) if not task.done()]
+        if replica is None or not replica.leads:
+            return None
+        self._is_leading = True
+        self._leadership = Leadership(self._node, replica, self._calls)
+        return self._leadership
+
+    async def _end_leadership(self) -> None:
+        self._current()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # --- Protector ---------------------------------------------------------------------------------
+
+    async def upload(self, path: str, name: str) -> None:
+        leadership = self._current()
+        if leadership is None and self._replica is not None and self._replica.has_ended:
+            leadership = await self._last(self._replica)
+        if leadership is None:
+            raise Unavailable("this node does not lead")
+        await leadership.upload(path, name)
+
+    def status(self) -> ProtectionStatus | None:
+        leadership = self._current()
+        return leadership.status() if leadership is not None else None
+
+    async def refresh(self) -> None:
+        if (leadership := self._current()) is not None:
+            await leadership.refresh()
+
+    def request_backup(self) -> bool:
+        if (leadership := self._current()) is not None:
+            leadership.request_backup()
+        return leadership is not None
+
+    async def flush(self) -> None:
+        if (leadership := self._current()) is not None:
+            await leadership.flush()
+
+    async def _last(self, replica: Replica) -> Leadership:
+        """The ended leadership of a halted replica, whose stream can still upload."""
+        await self._end_leadership()
+        last = self._leadership
+        if last is None or not last.serves(replica):
+            last = self._leadership = Leadership(self._node, replica, self._calls)
+            await asyncio.gather(*last.cancel(), return_exceptions=True)
+        return last
+
+    async def finish(self, through: int) -> None:
+        assert self._replica is not None
+        last = await self._last(self._replica)
+        await last.stream.finish(through)
+        if damage := last.unfinished():
+            _log.warning("stopping, and the latest state cannot be restored yet: %s", damage)
