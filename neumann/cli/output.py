@@ -49,7 +49,7 @@ def printable(text: str) -> str:
 
 
 def one_line(text: object) -> str:
-    """The same for a name or a text that somebody stored: its line breaks and tabs are escaped too."""
+    """The same for a name or a stored text: its line breaks and tabs are escaped too."""
     return _CONTROL.sub(_escaped, str(text))
 
 
@@ -73,7 +73,7 @@ def table(
 
 
 def fields(body: Mapping[str, object]) -> str:
-    """A flat answer as aligned lines: `name  value`."""
+    """A flat result as aligned lines: `name  value`."""
     width = max(map(len, body), default=0)
     return "\n".join(
         f"{name:<{width}}  {', '.join(map(one_line, value)) if isinstance(value, list) else _cell(value)}"
@@ -147,7 +147,7 @@ def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Adva
 
 
 def remark(text: str) -> None:
-    """Print one line to standard error. A progress bar goes on below it."""
+    """Print one line to standard error. A progress bar continues below it."""
     sys.stderr.write((_CLEAR if sys.stderr.isatty() else "") + one_line(text) + "\n")
 
 

@@ -1,4 +1,4 @@
-"""Looks at what [security] names before a start does: files that are refused, and what is unwise."""
+"""Checks the files and settings of [security] before a start: errors, and warnings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def check_files(config: Config) -> None:
 
 
 def careless(config: Config) -> list[str]:
-    """What is allowed and unwise, one line each."""
+    """Warnings about insecure settings, one line each."""
     own, found = config.security, []
     (host, port), (http_host, http_port) = map(split_address, (config.node.listen, config.node.admin_listen))
     if own.insecure and own.tls != "require":
@@ -33,7 +33,7 @@ def careless(config: Config) -> list[str]:
         open_ports = [str(port)] if not is_loopback(host) else []
         open_ports += [str(http_port)] if not is_loopback(http_host) and not has_token else []
         if open_ports:
-            who = f"whoever reaches port {' or '.join(open_ports)}"
+            who = f"any client that reaches port {' or '.join(open_ports)}"
             text = "can read, write and administer this cluster; docs/guides/security.md closes it"
             found.append(f"insecure = true: {who} {text}")
     for path in filter(None, (own.token_file, own.tls_key_file, config.backup.encryption_key_file)):

@@ -47,10 +47,10 @@ def find_node(path: str | None) -> tuple[str, str] | None:
 
 def absolute(path: str) -> str:
     """A path from the command line as an absolute one. `~` means what it does in a shell, which does not
-    expand it behind `--data-dir=`."""
+    expand it after `--data-dir=`."""
     found = os.path.expanduser(path)
     if found.startswith("~"):
-        raise BadInput(f"{path}: nobody here has such a home directory", remedy="write the whole path")
+        raise BadInput(f"{path}: no such user", remedy="give the full path")
     return os.path.abspath(found)
 
 

@@ -156,7 +156,7 @@ def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write(path: str, data: bytes, mode: int) -> None:
-    """Replace the file as a whole: a node may read it at any moment."""
+    """Replace the file atomically: a node may read it at any time."""
     part = f"{path}.part"
     if os.path.lexists(part):
         os.unlink(part)

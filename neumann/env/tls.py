@@ -28,7 +28,7 @@ _FAILURES_MAX = 16
 
 
 class Certificates(NamedTuple):
-    """What a process shows to others, and whom it believes. `mode` is [security] tls. `expires_s`: when the
+    """A process's own certificate and trusted authorities. `mode` is [security] tls. `expires_s`: when the
     first certificate of its own chain expires, including the authority, in seconds since 1970."""
 
     mode: str = "off"
@@ -42,7 +42,7 @@ class Certificates(NamedTuple):
         return {"require": (self.client,), "prefer": (self.client, None)}.get(self.mode, (None,))
 
     def would_refuse(self, transport: asyncio.BaseTransport) -> bool:
-        """Whether an open connection would not come in now. With `require`, that is a plain one, and one with
+        """Whether an open connection would be refused now. With `require`, that is a plain one, and one with
         a certificate from before an authority was removed."""
         if self.mode != "require" or self.server is None:
             return False
@@ -185,7 +185,7 @@ def tls_of(security: SecurityConfig) -> Tls:
 
 
 def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl.SSLContext:
-    """For a program that dials. It believes this authority alone; without one, those of the system."""
+    """For a program that dials. It trusts only this authority; without one, those of the system."""
     try:
         context = ssl.create_default_context(cafile=ca_file or None)
     except (OSError, ValueError) as error:

@@ -4,7 +4,7 @@ JSON's own values stay as they are. What JSON lacks becomes an object with one k
 
     {"$bytes": "<base64>"}          a bin
     {"$ext": [5, "<base64>"]}       an extension type with its code
-    {"$map": [[key, value], ...]}   a map with a key that is no text, or that looks like one of these
+    {"$map": [[key, value], ...]}   a map with a key that is not text, or that looks like one of these
     {"$float": "nan"}               nan, inf or -inf
     {"$msgpack": "<base64>"}        a list or map that is nested too deeply for readers of JSON
 """
@@ -89,7 +89,7 @@ def _has_more_items(text: str, items_max: int) -> bool:
 
 
 def _no_constant(name: str) -> None:
-    raise ValueError(f'{name} is no JSON; write {{"{_FLOAT}": "nan"}}, "inf" or "-inf"')
+    raise ValueError(f'{name} is not valid JSON; write {{"{_FLOAT}": "nan"}}, "inf" or "-inf"')
 
 
 def _number(text: str) -> float:
@@ -105,7 +105,7 @@ def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
-        raise ValueError(f"{json.dumps(twice):.80} is twice in one object")
+        raise ValueError(f"{json.dumps(twice):.80} appears twice in one object")
     return found
 
 

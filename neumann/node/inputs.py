@@ -68,7 +68,7 @@ class Flag(Input):
 
 @dataclass(frozen=True, kw_only=True)
 class Integer(Input):
-    """A whole number in 1..most. If `most` is None, the handler checks the number."""
+    """An integer in 1..most. If `most` is None, the handler checks the number."""
 
     default: int | None = None
     most: int | None = None
@@ -87,7 +87,7 @@ class Integer(Input):
             or (self.most and not 1 <= value <= self.most)
         ):
             most = f" to {self.most}" if self.most else ""
-            raise self.refusal(value, f"must be a whole number from 1{most}")
+            raise self.refusal(value, f"must be an integer from 1{most}")
         return value
 
 

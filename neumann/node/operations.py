@@ -66,7 +66,7 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         raise OutcomeUnknown(
-            f"snapshot {snapshot_id} is not on a majority after {timeout_s:g} s; it goes on",
+            f"snapshot {snapshot_id} is not on a majority after {timeout_s:g} s; it continues",
             remedy=f"look for {snapshot_id} in neumann-admin snapshot-list",
             detail={"id": snapshot_id},
         ) from None
@@ -128,18 +128,18 @@ async def resume_writes(replica: Replica) -> dict[str, Any]:
     pause = replica.state.pause
     if pause is None:
         raise RefusedByState(
-            "no pause holds: it had expired, or somebody resumed before",
-            remedy="what was copied meanwhile may hold later writes: verify it, or pause and copy again",
+            "writes are not paused: the pause has expired or was already ended",
+            remedy="a copy taken during it may contain later writes: verify it, or pause and copy again",
         )
     index = await replica.proposer.submit_special(Resume("asked"))
     return {"index": index, "unchanged_since": replica.applier.pause_index}
 
 
 async def restore_point(replica: Replica, name: str) -> dict[str, Any]:
-    """Name a moment in the log. Its segment is sealed, so it can be archived at once."""
+    """Name a point in the log. Its segment is sealed, so it can be archived immediately."""
     check_leads(replica)
     if not name or len(name.encode()) > limits.RESTORE_POINT_BYTES_MAX:
-        raise BadInput(f"{name!r} is no name for a restore point", remedy="1 to 128 bytes")
+        raise BadInput(f"invalid restore point name {name!r:.160}", remedy="1 to 128 bytes")
     if any(known == name for known, _, _ in replica.snapshots.restore_points):
         raise RefusedByState(f"a restore point {name!r} is in the log already", remedy="choose another name")
     term = replica.raft.term
@@ -176,7 +176,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
 
 
 def check_leads(replica: Replica) -> None:
-    """Unavailable unless this node leads a line of history that has not ended."""
+    """Unavailable unless this node leads a timeline that has not ended."""
     if (ended := replica.line_error()) is not None:
         raise ended
     if not replica.leads:
@@ -189,8 +189,8 @@ def check_term(replica: Replica, term: int, what: str) -> None:
     if not replica.leads or replica.raft.term != term:
         why = str(replica.failure or replica.raft.step_down_reason)
         raise OutcomeUnknown(
-            f"this node stopped leading while {what} was on its way{': ' + why if why else ''}",
-            remedy="look, then try again",
+            f"this node stopped leading while {what} was in flight{': ' + why if why else ''}",
+            remedy="check neumann-admin cluster-status, then try again",
         )
 
 
@@ -248,11 +248,11 @@ async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
     archive."""
     check_leads(replica)
     if not reason or len(reason.encode()) > limits.RESTORE_POINT_BYTES_MAX:
-        raise BadInput(f"{reason!r} is no reason", remedy="say why in 1 to 128 bytes; it stands in the log")
+        raise BadInput(f"invalid reason {reason!r:.160}", remedy="give 1 to 128 bytes; the log records them")
     if replica.config.archives:
         raise RefusedByState(
-            f"{replica.identity.node_id} leads with an archive_command: archiving would begin again at once",
-            remedy="remove archive_command or protect on each node and type neumann-admin reload; then again",
+            f"{replica.identity.node_id} leads with an archive_command: archiving would restart immediately",
+            remedy="remove archive_command or protect on each node and run neumann-admin reload, then retry",
         )
     if not replica.state.archiving.on:
         raise RefusedByState("archiving is not on", remedy="nothing is to be stopped")
@@ -272,18 +272,18 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
         why = replica.archiving.archiver.status.last_error or "archive_command has not ended yet"
         raise OutcomeUnknown(
             f"archived through {through} of {index} after {timeout_s:g} s; {why}",
-            remedy="it goes on; neumann-admin cluster-status shows how far it is",
+            remedy="it continues; neumann-admin cluster-status shows the progress",
         ) from None
     if replica.archiving.archiver.given_up_through >= index:
         raise ArchiveGap(
-            f"entry {index} is not in the archive: the leader has given it up",
+            f"entry {index} is not in the archive: the leader has skipped it",
             remedy="see neumann-admin cluster-status; when archiving works, back up a new snapshot",
         )
 
 
 async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
-    """Wait until archiving is on; a leader with an archive_command switches it on by itself. RefusedByState
-    if nobody archives. A failed archive command is tried again at once."""
+    """Wait until archiving is on; a leader with an archive_command enables it automatically. RefusedByState
+    if no node archives. A failed archive command is retried immediately."""
     check_leads(replica)
     is_on = replica.state.archiving.on
     if not replica.config.archives:
@@ -302,7 +302,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
                 check_term(replica, term, "archiving")
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise Unavailable("archiving has not begun yet", remedy="try again") from None
+        raise Unavailable("archiving has not started yet", remedy="try again") from None
 
 
 # --- the members --------------------------------------------------------------------------------------
@@ -324,7 +324,7 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
     """Let a node join. It becomes a learner, with the storage that announces itself from the address."""
     check_leads(replica)
     if not NODE_ID.fullmatch(node_id):
-        raise BadInput(f"{node_id!r:.80} is no node id", remedy='1 to 64 letters, digits, ".", "_", "-"')
+        raise BadInput(f"invalid node id {node_id!r:.80}", remedy='1 to 64 letters, digits, ".", "_", "-"')
     split_address(address)
     configuration = replica.raft.configuration
     known = configuration.member(node_id)
@@ -351,7 +351,7 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
         raise RefusedByState(f"{node_id} is a voter already", remedy="neumann-admin member-list")
     if not known.storage_id:
         raise RefusedByState(
-            f"{node_id} has not joined yet", remedy=f"start it at {known.address}: it joins by itself"
+            f"{node_id} has not joined yet", remedy=f"start it at {known.address}: it joins automatically"
         )
     if not replica.membership.has_caught_up(node_id):
         line = next(line for line in status.member_lines(replica) if line["node_id"] == node_id)
@@ -373,7 +373,7 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
         if not rest:
             raise RefusedByState(
                 f"{node_id} is the only voter: without it there is no cluster",
-                remedy="add another node first, or stop this one for good",
+                remedy="add another node first, or shut this one down permanently",
             )
         heard = [voter for voter in rest if voter in status.heard_lately(replica)]
         if len(heard) < majority(len(rest)):
@@ -403,7 +403,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
                 raise Unavailable(f"{to} did not take over; {raft.leader} leads", remedy="try again")
             if asyncio.get_running_loop().time() >= deadline:
                 raise OutcomeUnknown(
-                    f"nobody is known to lead after {timeout_s:g} s; {to} may take over yet",
+                    f"there is no known leader after {timeout_s:g} s; {to} may take over yet",
                     remedy="neumann-admin cluster-status",
                 )
             await asyncio.sleep(POLL_S)
@@ -414,7 +414,7 @@ def _known_member(replica: Replica, node_id: str) -> Member:
     known = replica.raft.configuration.member(node_id)
     if known is None:
         names = ", ".join(m.node_id for m in replica.raft.configuration.members)
-        raise NotFound(f"{node_id or 'nobody'} is no member; the members are {names}", remedy="member-list")
+        raise NotFound(f"{node_id} is not a member; the members are {names}", remedy="member-list")
     return known
 
 
@@ -432,7 +432,7 @@ async def _change_members(replica: Replica, configuration: Configuration) -> Non
     """Propose a configuration and wait until it is committed, even if that ends this node's leadership."""
     raft = replica.raft
     if raft.configuration_pending:
-        raise Unavailable("another change of the membership is on its way", remedy="try again")
+        raise Unavailable("another membership change is in progress", remedy="try again")
     term = raft.term
     index = replica.proposer.propose_now(configuration)
     replica.pump()
@@ -445,5 +445,5 @@ async def _change_members(replica: Replica, configuration: Configuration) -> Non
     # While the term is the same, the committed entry at this index is the one proposed here.
     if raft.term != term and (raft.configuration_index != index or raft.configuration != configuration):
         raise OutcomeUnknown(
-            "the membership has been changed again meanwhile", remedy="neumann-admin member-list"
+            "the membership was changed again concurrently", remedy="neumann-admin member-list"
         )

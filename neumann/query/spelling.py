@@ -1,7 +1,7 @@
 """Names that differ only in the case of ASCII letters. SQL takes them for one name, and a store does not.
 
-A mark behind a name makes it another one for SQLite. The statement gets the mark wherever it spells that name
-exactly, and the answer loses it again.
+A mark after a name makes it another one for SQLite. The statement gets the mark wherever it spells that name
+exactly, and the result loses it again.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def columns_of(fields: Sequence[str]) -> list[str]:
 
 
 def mark(sql: str, names: Collection[str], keywords: Collection[str]) -> str:
-    """The statement with marks behind the names that have one in `names`. A keyword counts as a name only in
+    """The statement with marks after the names that have one in `names`. A keyword counts as a name only in
     quotes."""
     marked = {plain(name): name for name in names if name.endswith(_MARK)}
     if not marked:

@@ -6,12 +6,12 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
    read. A `*` in the statement reads the column of that name.
 2. If some row, mostly the first, has each of these columns, the names can mean nothing else: the statement
    runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
-   all of its fields, and SQLite judges the statement by them.
+   all of its fields, and SQLite validates the statement by them.
 
 SQLite gets only the tables that the statement spells, because each one costs time. If it misses one, the
 table may have its name in another case.
 
-An answer is complete, or there is none: an answer above a limit is an error.
+A result is complete, or there is none: a result above a limit is an error.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 SQL_CHARS_MAX = 1_000_000
 ANSWER_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
-"""The size of all cells; an answer has to fit into one message."""
+"""The size of all cells; a result has to fit into one message."""
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
 _HEAP_BYTES_MAX = 160 * 1024 * 1024
@@ -57,17 +57,17 @@ Params = Sequence[object] | Mapping[str, object]
 
 
 class QueryResult(NamedTuple):
-    """The answer to a statement, and the index of the state that it was read from."""
+    """The result to a statement, and the index of the state that it was read from."""
 
     columns: list[str]
     rows: list[tuple[SqlValue, ...]]
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
 
 
 def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, check: Interrupt) -> QueryResult:
-    """Answer one statement over `view`, the state at `index`.
+    """Run one statement over `view`, the state at `index`.
 
-    Raises BadInput if the statement is no query of these tables, TooLarge for an answer above a limit, and
+    Raises BadInput if the statement is not a query of these tables, TooLarge for a result above a limit, and
     anything that `check` raises.
     """
     assert rows_max > 0
@@ -134,7 +134,7 @@ class _Named(dict[str, object]):
 
 
 def _bindings(sql: str, params: Params) -> _Named | tuple[object, ...]:
-    """The parameters for SQLite; BadInput if it can't take them, or if the statement is no valid text."""
+    """The parameters for SQLite; BadInput if it can't take them, or if the statement is not valid text."""
     if len(sql) > SQL_CHARS_MAX:
         raise TooLarge(f"a statement of {len(sql)} characters; the limit is {SQL_CHARS_MAX}")
     if "\0" in sql:
@@ -154,12 +154,12 @@ def _check_value(what: str, value: object) -> None:
         try:
             value.encode()
         except UnicodeEncodeError as error:
-            raise BadInput(f"{what} is no Unicode text: {error}") from error
+            raise BadInput(f"{what} is not valid Unicode text: {error}") from error
     elif isinstance(value, int):
         if not -(2**63) <= value < 2**63:
             raise BadInput(f"{what} is {value}, beyond 64 bits")
     elif value is not None and not isinstance(value, float | bytes):
-        raise BadInput(f"{what} is {value!r:.40}: no number, text, bytes or null")
+        raise BadInput(f"{what} is {value!r:.40}: not a number, text, bytes or null")
 
 
 def _words(sql: str) -> list[str]:
@@ -330,9 +330,9 @@ def _execute(
         rows.append(row)
         size += sum(map(_packed_bytes, row))
         if len(rows) > rows_max:
-            raise TooLarge(f"the answer has more than {rows_max} rows", remedy="LIMIT, or a narrower WHERE")
+            raise TooLarge(f"the result has more than {rows_max} rows", remedy="LIMIT, or a narrower WHERE")
         if size > ANSWER_BYTES_MAX:
-            what = f"the answer has more than {ANSWER_BYTES_MAX} bytes in {len(rows)} rows"
+            what = f"the result has more than {ANSWER_BYTES_MAX} bytes in {len(rows)} rows"
             raise TooLarge(what, remedy="LIMIT, or fewer columns")
     if not statements:
         raise BadInput("there is no statement", remedy="one looks like SELECT COUNT(*) FROM cities")
@@ -380,7 +380,7 @@ def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError
         return TooLarge(f"SQL: {text}")
     if isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError):
         what = f"SQLite can't use its temporary file for this query: {text}"
-        return NeumannError(what, remedy="make room in /tmp, or sort and group less")
+        return NeumannError(what, remedy="free disk space in /tmp, or sort and group less")
     return BadInput(f"SQL: {text}")
 
 

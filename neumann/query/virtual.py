@@ -29,7 +29,7 @@ _OPERATORS: Mapping[int, str] = {2: "eq", 4: "gt", 8: "le", 16: "lt", 32: "ge"}
 _CONSTRAINTS_MAX = 32
 _ROW_IN = re.compile(r"\)\s*IN\b", re.IGNORECASE)
 """SQLite shows IN as = after this many constraints, and always in `(key, a) IN (...)`. It then asks for the
-rows of each value separately. If such an answer had a row too many, that row could match another value, and
+rows of each value separately. If such a result had a row too many, that row could match another value, and
 the result would have it twice. So these constraints are not taken."""
 
 _ROWS_GUESSED = 1_000_000

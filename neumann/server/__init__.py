@@ -19,12 +19,12 @@ kv.py         /kv: rows
 query.py      /query: SQL
 metrics.py    /metrics
 reload.py     POST /admin/reload and SIGHUP: a changed configuration
-routes.py     how a route declares what it accepts and answers
+routes.py     how a route declares its inputs and response
 openapi.py    /openapi.json, made from these declarations
 dispatch.py   what happens to each HTTP request: counted, checked, answered
 quick.py      plain requests, read and answered without aiohttp
 general.py    all others
 request.py    what a handler gets
-http.py       answers, errors and counters
+http.py       responses, errors and counters
 connections.py  which HTTP connection ends for a new one
 """

@@ -172,7 +172,7 @@ class Access:
         if port == "rpc" and hasattr(error, "verify_message"):
             self.tls.handshake_failed(host, error)
 
-    def judge(self, port: str, transport: asyncio.BaseTransport, caller: Caller) -> None:
+    def count_unprotected(self, port: str, transport: asyncio.BaseTransport, caller: Caller) -> None:
         """Count what `require` would refuse, and log the first time of each host."""
         if self._loaded.certificates.mode not in ("accept", "prefer"):
             return

@@ -1,6 +1,6 @@
 """The HTTP server of a node, and its routes /admin, /health, /metrics and /openapi.json.
 
-Any node accepts any request and forwards what only the leader can do. `serve` begins to listen, and
+Any node accepts any request and forwards what only the leader can do. `serve` starts listening, and
 `AdminServer.close` ends it. The caller starts and stops the node itself.
 """
 
@@ -84,7 +84,7 @@ class AdminRoutes:
 
     @route("POST", "/admin/reload", "operate", query=[_TIMEOUT], body=[_TIMEOUT])
     async def post_reload(self, request: Request, inputs: Inputs) -> Answer:
-        """Read the configuration again; the answer lists what has changed and what needs a restart."""
+        """Read the configuration again; the response lists what has changed and what needs a restart."""
         return answer(await within(inputs["timeout_s"], self._reload.run()))
 
 

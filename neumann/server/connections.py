@@ -1,7 +1,7 @@
 """Limits the HTTP connections of a node, so that it keeps descriptors for its files and peers.
 
-If all are taken, a new one takes the place of the one that has been idle longest, beginning with those that
-have not sent a whole request yet. If none is idle, the new one gets 503.
+If all are taken, a new one replaces the one that has been idle longest, starting with those that
+have not sent a complete request yet. If none is idle, the new one gets 503.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import cast
 from neumann.server.request import Connection
 
 IDLE_S = 60.0
-"""After this time a connection without a whole request is closed: one that is kept, or has an unfinished
+"""After this time a connection without a complete request is closed: one that is kept, or has an unfinished
 header."""
 _REFUSAL = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n"
@@ -51,7 +51,7 @@ class Connections:
         self._last_used[connection] = 0.0
 
     def begin(self, connection: Connection) -> None:
-        """A request has begun: its connection stays."""
+        """A request has started: its connection stays."""
         self._last_used[connection] = _BUSY
 
     def end(self, connection: Connection) -> None:

@@ -1,6 +1,6 @@
-"""What happens to each HTTP request, whichever way it came (general.py, quick.py).
+"""What happens to each HTTP request, on either path (general.py, quick.py).
 
-From the outside in: count, turn errors into answers, check the origin and who calls, run the handler.
+From the outside in: count, turn errors into responses, check the origin and who calls, run the handler.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ GUARDING_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
-"""Every answer has them, so that a browser runs nothing of it, frames it nowhere and keeps no copy."""
+"""Every response has them, so that a browser runs nothing of it, frames it nowhere and keeps no copy."""
 _NOWHERE = "unknown"
-"""In the metrics: all that is no route."""
+"""In the metrics: requests that match no route."""
 _OTHER_ORIGIN = Caller("", frozenset())
 
 _log = logging.getLogger("neumann.http")
 
 
 class Dispatch:
-    """Answers requests. It has all that they share."""
+    """Handles requests, and holds their shared state."""
 
     def __init__(
         self, node: Node, access: Access, routes: Routes, counters: HttpCounters, connections: Connections
@@ -48,14 +48,14 @@ class Dispatch:
         self._in_flight: dict[Request, Route] = {}
         access.changed.append(self._check_in_flight)
         self.common_headers = {"X-Neumann-Node": node.config.node.id, **GUARDING_HEADERS}
-        """Those of every answer."""
+        """Those of every response."""
 
     def now_s(self) -> int:
         """For the header Date."""
         return self._clock.wall_ns() // NS_PER_S
 
     async def answer(self, request: Request) -> Reply:
-        """Answer one request, whatever happens. Raises only InParts."""
+        """Handle one request, whatever happens. Raises only InParts."""
         started_ns = self._clock.monotonic_ns()
         method = "GET" if request.method == "HEAD" else request.method
         methods, placed = self._routes.find(request.path)
@@ -99,21 +99,21 @@ class Dispatch:
         return reply
 
     def _caller(self, request: Request) -> Caller:
-        """Who asks. Ends a connection that would not come in any more."""
+        """Authenticate the caller. Closes a connection that is no longer allowed."""
         transport = request.connection.transport
-        if transport is None:  # its certificate went with it, so nobody can say who asks
-            raise Unavailable("the client went away before the answer")
+        if transport is None:  # without its certificate, the caller cannot be authenticated
+            raise Unavailable("the client disconnected before the response")
         access = self._access
         if access.tls.now.would_refuse(transport):
             request.connection.force_close()
             raise Unauthorized(
-                "this connection is from before a reload", remedy="connect again, with https://"
+                "this connection is no longer allowed after a reload", remedy="connect again, with https://"
             )
         token = request.headers.get("Authorization", "")
         if token[:7].lower() == "bearer ":
             token = token[7:].lstrip(" ")
         caller = access.caller(token, name_of_peer(transport), self._node.is_member)
-        access.judge("HTTP", transport, caller)
+        access.count_unprotected("HTTP", transport, caller)
         return caller
 
     def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:

@@ -1,7 +1,7 @@
 """HOT PATH. The single writes of many connections, as one run.
 
 A run costs the leader much the same whether it has one write or a hundred. So writes that come alone wait for
-the end of the event loop's turn, and go to the node together. Each gets the answer that it would get alone,
+the end of the event loop's turn, and go to the node together. Each gets the response that it would get alone,
 and a test compares the two ways. Only a full queue refuses them all together.
 """
 
@@ -25,7 +25,7 @@ class GatheredWrites:
         self.commands: list[bytes] = []
 
     def add(self, transport: asyncio.Transport, call_id: int, command: bytes) -> None:
-        """Take a write. Its answer goes to this transport."""
+        """Take a write. Its response goes to this transport."""
         if not self.commands:
             asyncio.get_running_loop().call_soon(self.submit)
         self._callers.append((transport, call_id))
@@ -39,7 +39,7 @@ class GatheredWrites:
 
 
 class _Answers:
-    """The Sink of one run. An id is a place in `callers`."""
+    """The Sink of one run. An id is a position in `callers`."""
 
     def __init__(self, callers: list[tuple[asyncio.Transport, int]]) -> None:
         self._callers = callers

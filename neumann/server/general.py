@@ -1,7 +1,7 @@
-"""The general way of a request: aiohttp reads it and sends the answer.
+"""The general path: aiohttp reads the request and sends the response.
 
-It takes whatever HTTP/1.1 allows: requests that come in pieces, chunked bodies, answers in parts.
-quick.py is the short way of plain requests. Both call the same function for each request (dispatch.py).
+It takes whatever HTTP/1.1 allows: requests that come in pieces, chunked bodies, responses in parts.
+quick.py is the fast path for simple requests. Both call the same function for each request (dispatch.py).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class General:
         self._dispatch = dispatch
 
     async def handle(self, framework: web.BaseRequest) -> web.StreamResponse:
-        """Answer one request."""
+        """Handle one request."""
         common = self._dispatch.common_headers
         request = GeneralRequest(framework, common)
         expected = framework.headers.get("Expect", "")
@@ -35,7 +35,7 @@ class General:
                 error = BadInput(f"Expect: {expected:.40}", remedy="leave it out, or send 100-continue")
                 return _response(error_answer(error, _EXPECTATION_FAILED), common)
             await framework.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            framework.writer.output_size = 0  # the answer has not begun
+            framework.writer.output_size = 0  # the response has not started
         answer = await self._dispatch.answer(request)
         request.leave_rest()
         return answer if isinstance(answer, web.StreamResponse) else _response(answer, common)

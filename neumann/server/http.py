@@ -1,4 +1,4 @@
-"""Answers of the HTTP server, errors among them, and their counters.
+"""Responses of the HTTP server, errors among them, and their counters.
 
 The rules: a failure is never a 2xx. Every error is `{"error", "code", "remedy"}`, some with `detail`, and has
 the status of its class. 503 (with Retry-After) means that nothing was done, 504 that the outcome is unknown.
@@ -34,7 +34,7 @@ class HttpCounters:
 
 
 class Answer:
-    """A whole answer."""
+    """A complete response."""
 
     __slots__ = ("body", "headers", "status")
 
@@ -54,13 +54,13 @@ class Answer:
 
 
 def answer(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Answer:
-    """A JSON answer. It ends in a newline, for people with curl."""
+    """A JSON response. It ends in a newline, for people with curl."""
     data = (_to_json(body) + "\n").encode(errors="backslashreplace")
     return Answer(data, status=status, headers=headers)
 
 
 def error_answer(error: NeumannError, status: int | None = None) -> Answer:
-    """The answer for an error."""
+    """The response for an error."""
     status = status or error.http_status
     body: dict[str, object] = {"error": error.message, "code": error.code, "remedy": error.remedy}
     if error.detail:

@@ -1,7 +1,7 @@
 """GET /openapi.json: the routes as an OpenAPI 3.1 document, made from their declarations (routes.py).
 
 It is the same for every node and configuration of a release. It leaves open what no declaration says: the
-keys of an answer, and which errors a route can return besides those that all routes share.
+keys of a response, and which errors a route can return besides those that all routes share.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from neumann.server.access import ANYBODY
 from neumann.server.routes import Route
 
 _ABOUT = (
-    "Any node takes any request. What answers GET answers HEAD too. A parameter or key that is not named "
+    "Any node takes any request. Every GET route also serves HEAD. A parameter or key that is not named "
     "here is refused. A key that is in a query and in a body is read from the query."
 )
 _SUCCESS = {
     200: "done",
-    202: "begun; it goes on",
-    206: "the range that was asked for",
+    202: "started; it continues in the background",
+    206: "the requested range",
     304: "the row is the one that the client has",
 }
 _ERROR_SCHEMA = {"$ref": "#/components/schemas/Error"}
@@ -128,7 +128,7 @@ def _shared_responses() -> Iterator[tuple[str, dict[str, Any]]]:
         codes.setdefault(error.http_status, []).append(code)
     for status in sorted(codes):
         yield str(status), {"description": ", ".join(codes[status]), "content": content}
-    text = "any of components/responses: which, is not known beforehand"
+    text = "any of components/responses"
     yield "default", {"description": text, "content": content}
 
 

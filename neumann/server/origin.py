@@ -1,10 +1,10 @@
 """Refuses what a page of another origin makes a browser send.
 
-A browser sends a node whatever any page asks for, also to loopback, and writes need no answer. But it says
+A browser sends a node whatever any page asks for, also to loopback, and writes need no response. But it says
 where a request comes from, in headers that pages can't change. Programs and curl don't send them. The content
 type says nothing: `curl -d` sends the one of a form.
 
-One thing is left: a page whose own name was made to mean this machine (DNS rebinding) can read over plain
+One thing is left: a page whose own name resolves to this machine (DNS rebinding) can read over plain
 HTTP, because a browser sends none of these headers then. A token, or TLS, prevents that.
 """
 
@@ -24,7 +24,7 @@ _IP_ADDRESS = re.compile(r"[\d.]+|\[[\da-f:.]+\]")
 def check_origin(method: str, headers: Mapping[str, str], names: Collection[str] | None) -> None:
     """Forbidden for a request of another origin. A link from there may still open a page.
 
-    `names` are the host names of the cluster. A page of a stranger's domain can make its name mean this
+    `names` are the host names of the cluster. A page on another domain can make its name resolve to this
     machine (DNS rebinding), and is of the same origin then. None if a token is asked for, which no such page
     has.
     """
@@ -35,19 +35,19 @@ def check_origin(method: str, headers: Mapping[str, str], names: Collection[str]
     is_link = method in ("GET", "HEAD") and headers.get("Sec-Fetch-Mode") == "navigate"
     if not is_own and not is_link:
         raise Forbidden(
-            f"a page of another origin asks for this: {origin or site}; nothing was done",
+            f"cross-origin request from {origin or site} denied; nothing was done",
             remedy="use the page that this node serves at /, or a program. A proxy must pass Host on",
         )
     name = _PORT.sub("", host)
     if names is not None and not (name in names or _is_safe(name)):
         raise Forbidden(
-            f"a page asks for this under the host name {name!r:.80}, which is none of this cluster",
+            f"browser request denied: {name!r:.80} is not a host name of this cluster",
             remedy="open the page by IP address or [node] advertise, or set [security] token_file",
         )
 
 
 def _is_safe(name: str) -> bool:
-    """Whether nobody else can choose what it means."""
+    """Whether no third party controls what this name resolves to."""
     return name == "localhost" or name.endswith(".localhost") or _IP_ADDRESS.fullmatch(name) is not None
 
 

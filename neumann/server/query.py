@@ -65,7 +65,7 @@ class QueryRoutes:
         ],
     )
     async def post_query(self, request: Request, inputs: Inputs) -> Answer:
-        """Answer one SQL statement over all tables."""
+        """Run one SQL statement over all tables."""
         work = self._node.query(
             inputs["sql"],
             [] if inputs["params"] is None else inputs["params"],

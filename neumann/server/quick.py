@@ -1,8 +1,8 @@
-"""The quick way of a request: plain requests without aiohttp, which takes most of the time of a short one.
+"""The fast path: plain requests bypass aiohttp, whose overhead dominates small requests.
 
-A plain request came whole, in one piece, and its headers say nothing about the connection or how the body is
+A plain request arrived in one piece, and its headers say nothing about the connection or how the body is
 sent. Programs send such requests again and again. Any other one goes to aiohttp with its connection, which
-stays there (general.py). Both ways call the same function for each request (dispatch.py) and send the same
+stays there (general.py). Both paths call the same function for each request (dispatch.py) and send the same
 bytes; a test compares them.
 """
 
@@ -114,7 +114,7 @@ class QuickConnection(asyncio.Protocol):
     # --- the hot path ----------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        if self.task is not None:  # its answer comes first
+        if self.task is not None:  # its response comes first
             self._later += data
             if self.transport is not None:
                 self.transport.pause_reading()
@@ -170,7 +170,7 @@ class QuickConnection(asyncio.Protocol):
             self._idle = asyncio.get_running_loop().call_later(wait_s, self._end_if_idle)
 
     def pause_writing(self) -> None:
-        """The client does not read its answer: it gets no other one until then."""
+        """The client does not read its response: it gets no other one until then."""
         self._unread = asyncio.get_running_loop().create_future()
 
     def resume_writing(self) -> None:

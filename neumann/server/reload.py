@@ -1,7 +1,7 @@
 """The running node takes a changed configuration: POST /admin/reload and SIGHUP.
 
 It reads and checks the whole configuration first, so a refused one changes nothing. Keys that need a restart
-keep their running values, and the answer names them.
+keep their running values, and the response names them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Reload:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def run(self) -> dict[str, Any]:
-        """Apply what has changed; go on even if the caller goes away.
+        """Apply what has changed; continue even if the caller disconnects.
 
         ConfigError if a start would refuse the configuration; then nothing changes.
         """

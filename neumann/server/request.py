@@ -1,7 +1,7 @@
 """Requests as handlers get them.
 
-A `Request` has come whole, and gets a whole answer. aiohttp reads all others: a `GeneralRequest` may still
-send its body, and get its answer in parts.
+A `Request` has arrived completely, and gets one response. aiohttp reads all others: a `GeneralRequest` may
+still send its body, and get its response in parts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Connection(Protocol):
 
 
 class Request:
-    """A request that has come whole."""
+    """A request that has arrived completely."""
 
     __slots__ = ("_body", "connection", "headers", "inputs", "method", "path", "query")
 
@@ -60,16 +60,16 @@ class Request:
         return self._body
 
     def in_parts(self) -> GeneralRequest:
-        """Call it before an answer that is sent in parts, and before doing anything."""
+        """Call it before a response that is sent in parts, and before doing anything."""
         raise InParts
 
 
 class InParts(Exception):
-    """The answer comes in parts, so aiohttp has to send it."""
+    """The response comes in parts, so aiohttp has to send it."""
 
 
 class GeneralRequest(Request):
-    """A request whose body may still be on its way, and whose answer may be sent in parts."""
+    """A request whose body may still be in flight, and whose answer may be sent in parts."""
 
     __slots__ = ("_common", "_framework")
 
@@ -85,9 +85,9 @@ class GeneralRequest(Request):
             async with asyncio.timeout(BODY_S):
                 return await self._read()
         except TimeoutError:
-            raise BadInput(f"the body did not come within {BODY_S:g} s; nothing was done") from None
+            raise BadInput(f"the body did not arrive within {BODY_S:g} s; nothing was done") from None
         except (RuntimeError, web.RequestPayloadError) as error:  # the first one for a client that has gone
-            raise BadInput(f"the body is not whole: {error}") from None
+            raise BadInput(f"the body is incomplete: {error}") from None
 
     async def _read(self) -> bytes:
         body = bytearray()
@@ -101,14 +101,14 @@ class GeneralRequest(Request):
         return self
 
     async def begin(self, response: web.StreamResponse) -> None:
-        """Send the head of an answer that comes in parts."""
+        """Send the head of a response that comes in parts."""
         for name, value in self._common.items():
             response.headers.setdefault(name, value)
         await response.prepare(self._framework)
 
     def leave_rest(self) -> None:
-        """A client that still sends its body may see the answer only afterwards, so the rest is read, but not
-        if it is huge: that would slow all others."""
+        """A client that still sends its body may see the response only afterwards, so the rest is read, but
+        not if it is huge: that would slow all others."""
         length, transport = self._framework.content_length, self._framework.transport
         is_huge = length is None or length > _REST_BYTES_MAX
         if is_huge and not self._framework.content.is_eof() and transport is not None:
@@ -121,7 +121,7 @@ async def while_connected(request: Request, work: Coroutine[Any, Any, T]) -> T:
     try:
         while not (await asyncio.wait((task,), timeout=_CONNECTED_CHECK_S))[0]:
             if request.connection.transport is None:
-                raise Unavailable("the client went away before the answer")
+                raise Unavailable("the client disconnected before the response")
         return task.result()
     finally:
         task.cancel()

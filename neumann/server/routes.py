@@ -1,4 +1,4 @@
-"""A route is declared once, at its handler: method, path, what it accepts and what it answers.
+"""A route is declared once, at its handler: method, path, inputs and response.
 
     @route("GET", "/kv/{table}", "read", query=[PREFIX, STALE])
     async def get_rows(self, request: Request, inputs: Inputs) -> Answer:
@@ -10,7 +10,7 @@ The server checks requests against these declarations; openapi.py and scripts/re
   another type.
 - `inputs` has every declared name, and the parts of the path in {}. The default stands for a missing value.
 - If a name is in the query and in the body, the query's value counts.
-- A successful answer with an undeclared status or content type is a programming error.
+- A successful response with an undeclared status or content type is a programming error.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 Reply = Answer | web.StreamResponse
-"""aiohttp's responses are for answers in parts: see Request.in_parts."""
+"""aiohttp's responses are for responses in parts: see Request.in_parts."""
 _Handler = Callable[[Any, Any, Inputs], Awaitable[Reply]]
 
 
@@ -54,7 +54,7 @@ class Header(NamedTuple):
 
 
 class Content(NamedTuple):
-    """The type of an answer's content, and its JSON Schema."""
+    """The type of a response's content, and its JSON Schema."""
 
     content_type: str
     schema: Schema
@@ -154,7 +154,7 @@ class Route:
         """Those that this route does not read, and that would change what it does."""
         read = {header.name for header in self.headers}
         if self.method == "GET":
-            read.add("If-None-Match")  # the answer is only longer
+            read.add("If-None-Match")  # the response is only longer
         return [name for name in _CONDITIONS if name not in read]
 
     def _refuse_conditions(self, request: Request) -> None:
@@ -175,7 +175,7 @@ def _check_text(address: str) -> None:
         unquote(address, errors="strict")
     except UnicodeDecodeError:
         raise BadInput(
-            "the address is not UTF-8; nothing was done", remedy="encode its text as UTF-8, then as %XX"
+            "the URL is not UTF-8; nothing was done", remedy="encode its text as UTF-8, then as %XX"
         ) from None
 
 
@@ -192,7 +192,7 @@ def route(
     streams: Content | None = None,
     items_max: Callable[[LimitsConfig], int | None] = lambda limits: _ITEMS_MAX,
 ) -> Callable[[_Handler], Route]:
-    """Make a handler a route. A GET route answers HEAD too."""
+    """Make a handler a route. A GET route also serves HEAD."""
     return lambda handler: Route(
         method, path, role, handler, query, body, headers, answers, statuses, streams, items_max
     )

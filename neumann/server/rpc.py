@@ -1,11 +1,11 @@
 """MessagePack-RPC on port 7878, for clients and peers (format/rpc.py).
 
 The hot path: one pass over the received bytes collects all writes and all gets of a connection. They go to
-the node as two runs, and the answers to a batch leave in one write. A write or get costs no task, future or
+the node as two runs, and the responses to a batch leave in one write. A write or get costs no task, future or
 object of its own. The single writes of many connections make one run (gathered.py). Other methods run as
 tasks.
 
-Bad bytes end the connection; a bad request gets an error as its answer. Nothing above the size limit is
+Bad bytes end the connection; a bad request gets an error as its response. Nothing above the size limit is
 decoded.
 """
 
@@ -56,15 +56,16 @@ from neumann.server.gathered import GatheredWrites
 log = logging.getLogger(__name__)
 
 _SILENT_S = 30.0
-"""After this time a connection without a whole request is closed, or sooner if a new one needs its place."""
+"""After this time a connection without a complete request is closed, or sooner if a new one needs its
+slot."""
 _UNREAD_BYTES_MAX = 64 * 1024 * 1024
-_STRANGER_BYTES_MAX = 512 * 1024
+_ANONYMOUS_BYTES_MAX = 512 * 1024
 """The largest message of a caller without a credential, where one is required. One read is 256 KiB."""
 _TASKS_MAX = 1000
 _MANY_CONNECTIONS = 16
 """With fewer, a single write would mostly wait for others in vain."""
 _GATHERED_BYTES_MAX = 4096
-"""A full queue refuses a run as a whole. So a large write goes by itself."""
+"""A full queue refuses a run as a whole. So a large write is submitted alone."""
 _SPARE_CONNECTIONS = 64
 """Connections above limits.connections_max, for peers only: clients can't lock them out."""
 _PEER_METHODS = frozenset(
@@ -101,23 +102,23 @@ class RpcServer:
             raise InUse(
                 f"can't listen at {address}: {error.strerror}", remedy="is a server running?"
             ) from error
-        self.access.changed.append(self._judge_again)
+        self.access.changed.append(self._reauthorize)
 
     def accept_local(self) -> asyncio.Protocol:
         """The protocol of a connection to the Unix socket in the data directory."""
         return _LocalConnection(self)
 
     def pack_answer(self, call_id: int, result: object) -> bytes:
-        """An answer as bytes. A page that goes to many watchers in a row is packed once."""
+        """A response as bytes. A page that goes to many watchers in a row is packed once."""
         if type(result) is not Page:
             return rpc.pack((rpc.ANSWER, call_id, None, result))
         if result is not self._last_page[0]:
             self._last_page = result, rpc.pack(result)
         return rpc.answer_with(call_id, self._last_page[1])
 
-    def _judge_again(self) -> None:
+    def _reauthorize(self) -> None:
         for connection in list(self.connections):
-            connection.judge_again()
+            connection.reauthorize()
 
     async def close(self) -> None:
         """Stop listening and end all connections."""
@@ -129,7 +130,7 @@ class RpcServer:
 
 
 async def serve(node: Node, listen: str, access: Access | None = None) -> RpcServer:
-    """Begin to answer RPC for this node."""
+    """Start serving RPC for this node."""
     server = RpcServer(node, access)
     await server.listen(listen)
     return server
@@ -170,38 +171,38 @@ class _Connection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=_UNREAD_BYTES_MAX)
         connections[self] = None
         self._name, self._host = name_of_peer(transport), host_of(transport)
-        self.judge()
+        self.authorize()
         self._silence = asyncio.get_running_loop().call_later(_SILENT_S, self.abort)
 
-    def judge(self) -> None:
-        """See who calls, and what it may do now. End a connection that would not come in any more."""
+    def authorize(self) -> None:
+        """Authenticate the caller. Close a connection that is no longer allowed."""
         access = self._server.access
         self._caller = access.caller(self._token, self._name, self._node.is_member)
         self._methods = methods_for(self._caller.may) if access.is_closed else None
         if self._transport is not None and access.tls.now.would_refuse(self._transport):
             self.abort()
 
-    def judge_again(self) -> None:
+    def reauthorize(self) -> None:
         """End the connection if its caller has lost a right, so that no request in flight, such as a watch,
         returns newer data."""
         had = self._caller.may if self._methods is not None else {"read"}
-        self.judge()
+        self.authorize()
         if self._methods is not None and not had <= self._caller.may:
             self.abort()
 
     def _is_refused(self, method: str) -> bool:
-        """Look again before a refusal: the caller may be a node that has become a member meanwhile."""
+        """Look again before a refusal: the caller may be a node that has just become a member."""
         if self._name:
-            self.judge()
+            self.authorize()
         return self._methods is not None and method not in self._methods
 
     def _greet(self, params: Sequence[Any]) -> None:
-        """Take the token of a hello. This happens at once: the next request may be in the same bytes."""
+        """Take the token of a hello. This happens immediately: the next request may be in the same bytes."""
         self._token = params[1] if len(params) > 1 and type(params[1]) is str else ""
-        self.judge()
+        self.authorize()
         if self._transport is not None:
             access = self._server.access
-            access.judge("RPC", self._transport, self._caller)
+            access.count_unprotected("RPC", self._transport, self._caller)
             if self._token and not self._caller.may and access.is_closed:
                 access.deny("rpc", self._caller, self._host, "hello")
 
@@ -218,8 +219,8 @@ class _Connection(asyncio.Protocol):
             task.cancel()
 
     def pause_writing(self) -> None:
-        """Close the connection of a client that sends requests and does not read the answers."""
-        log.warning("a client does not read its answers: the connection is closed")
+        """Close the connection of a client that sends requests and does not read the responses."""
+        log.warning("closing the connection of a client that does not read its responses")
         self.abort()
 
     def abort(self) -> None:
@@ -229,14 +230,18 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        """HOT PATH. A client that waits for each answer sends one whole message at a time. Until other bytes
-        come, it needs no stream decoder: those of many connections don't fit into the processor's cache."""
+        """HOT PATH. A client that waits for each response sends one whole message at a time. Until other
+        bytes come, it needs no stream decoder: those of many connections don't fit into the processor's
+        cache."""
         if self._decoder is None:
             try:
                 message = msgpack.unpackb(
                     data, use_list=False, strict_map_key=False, max_array_len=limits.UNCHECKED_ARRAY_MAX
                 )
-            except (ValueError, TypeError):  # less than a message, or more; the decoder judges bad bytes
+            except (
+                ValueError,
+                TypeError,
+            ):  # less than a message, or more; the stream decoder rejects bad bytes
                 self._decoder = rpc.RequestDecoder()
             else:
                 if len(self._server.connections) < _MANY_CONNECTIONS or not self._gather(message):
@@ -311,7 +316,7 @@ class _Connection(asyncio.Protocol):
                     raise BadInput("neither a request nor a peer's message")
             if message is not None and self._silence is not None:
                 self._end_silence()
-            if self._message_bytes > _STRANGER_BYTES_MAX:
+            if self._message_bytes > _ANONYMOUS_BYTES_MAX:
                 self._check_size()
         except (ValueError, TypeError, IndexError, msgpack.UnpackException, NeumannError) as error:
             self._refuse_connection(error)
@@ -357,7 +362,7 @@ class _Connection(asyncio.Protocol):
         self.flush()
 
     def _refuse_connection(self, error: Exception) -> None:
-        text = f"this is no MessagePack-RPC of ours: {error}"
+        text = f"invalid MessagePack-RPC: {error}"
         self._answers.append((rpc.ANSWER, 0, rpc.error_to_wire(BadInput(text)), None))
         self.flush()
         if self._transport is not None:
@@ -405,14 +410,14 @@ class _Connection(asyncio.Protocol):
             return
         if len(self._tasks) >= _TASKS_MAX:
             text = f"{len(self._tasks)} requests of this connection are being worked on already"
-            self._refuse(call_id, BackPressure(text, remedy="wait for answers before sending more"))
+            self._refuse(call_id, BackPressure(text, remedy="wait for responses before sending more"))
             return
         task = asyncio.get_running_loop().create_task(self._answer(call_id, method, params))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _answer(self, call_id: int, method: str, params: Sequence[Any]) -> None:
-        """Carry out one request and send its answer, whatever happens."""
+        """Carry out one request and send its response, whatever happens."""
         result = "outcome_unknown"
         try:
             packed = self._server.pack_answer(call_id, await self._perform(method, params))
@@ -449,7 +454,7 @@ class _Connection(asyncio.Protocol):
 class _LocalConnection(_Connection):
     """Needs no token and no TLS: a process that can open the socket can also read and write the files."""
 
-    def judge(self) -> None:
+    def authorize(self) -> None:
         self._caller, self._host = OWNER, "the local socket"
         self._methods = methods_for(OWNER.may)
 
@@ -474,7 +479,7 @@ def _hello(node: Node, version: int, cluster_id: object, timeline: object) -> di
     if timeline is not None and timeline != str(own.timeline):
         raise TimelineChanged(
             f"the cluster is on timeline {own.timeline} now, and the client knew {timeline}",
-            remedy="it was restored: connect anew, and check what was read before",
+            remedy="it was restored: reconnect, and check what was read before",
         )
     raft, bounds = replica.raft, node.config.limits
     return {

@@ -1,6 +1,6 @@
 """Streams the files of published snapshots, so that they can be copied over HTTP.
 
-Only the manifest and the tables that it names can be fetched. The answer states a file's length before its
+Only the manifest and the tables that it names can be fetched. The response states a file's length before its
 bytes. If the file can't be read to its end, the connection breaks, so that no client takes a part for the
 whole.
 """
@@ -82,7 +82,7 @@ class SnapshotRoutes:
     async def _send_body(
         self, request: Request, response: web.StreamResponse, file: ReadableFile, wanted: range
     ) -> None:
-        """Break the connection on an error: a client would take an error answer for bytes of the file."""
+        """Break the connection on an error: a client would take an error response for bytes of the file."""
         sent = 0
         try:
             for offset in range(wanted.start, wanted.stop, _CHUNK_BYTES):
@@ -95,9 +95,9 @@ class SnapshotRoutes:
             await response.write_eof()
             return
         except ConnectionError:
-            _log.info("GET %s: the client went away", request.path)
+            _log.info("GET %s: the client disconnected", request.path)
         except Exception as error:
-            _log.error("GET %s: cut off behind %d of %d bytes: %s", request.path, sent, len(wanted), error)
+            _log.error("GET %s: aborted after %d of %d bytes: %s", request.path, sent, len(wanted), error)
         if (transport := request.connection.transport) is not None:
             transport.close()
 

@@ -274,4 +274,4 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
 def test_archive_stop_is_refused_while_a_command_is_set(ask: Admin) -> None:
     assert ask("archive-stop").code == 2
     refused = ask("archive-stop", "--reason", "why not", "--yes")
-    assert refused.code == 9 and "would begin again" in refused.err
+    assert refused.code == 9 and "would restart" in refused.err

@@ -25,7 +25,7 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
     token.chmod(0o644)
     assert careless(configured(insecure=True)) == []
     [line] = careless(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
-    assert "whoever reaches port 7878 or 9090 can read, write and administer" in line
+    assert "any client that reaches port 7878 or 9090 can read, write and administer" in line
     found = careless(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token)))
     assert [line.partition(" ")[0] for line in found] == ["insecure", "other", "the"]
     assert "port 7878 can" in found[0] and f"chmod 600 {token}" in found[1] and "openssl" in found[2]

@@ -136,9 +136,9 @@ async def test_archiving_after_a_stop_declares_the_gap(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
         await until(lambda: archiving(node)[0], "archiving is on")
         await node.archive_flush(10.0)
-        with pytest.raises(RefusedByState, match="would begin again at once"):
+        with pytest.raises(RefusedByState, match="would restart"):
             await node.archive_stop(REASON)
-        with pytest.raises(BadInput, match="no reason"):
+        with pytest.raises(BadInput, match="invalid reason"):
             await node.archive_stop("")
     async with one_node(config_of(tmp_path, **settings(tmp_path, ""))) as node:
         assert archiving(node)[0]

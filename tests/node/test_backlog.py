@@ -217,7 +217,7 @@ async def test_a_flush_of_what_is_given_up_fails(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path, **bound)) as node:
         flushing = asyncio.create_task(node.archive_flush(TIMEOUT_S))
         await fill(node, False)
-        with pytest.raises(ArchiveGap, match="is not in the archive: the leader has given it up"):
+        with pytest.raises(ArchiveGap, match="is not in the archive: the leader has skipped it"):
             await flushing
 
 

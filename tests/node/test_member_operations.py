@@ -153,7 +153,7 @@ async def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
         with pytest.raises(RefusedByState, match="only voter"):
             await node.member_remove("n1")
         for unknown in (node.member_remove("n9"), node.member_promote("n9"), node.leader_transfer("n9")):
-            with pytest.raises(NotFound, match="n9 is no member; the members are n1"):
+            with pytest.raises(NotFound, match="n9 is not a member; the members are n1"):
                 await unknown
         for bad in (node.member_add("n/2", "h:1"), node.member_add("n2", "nowhere")):
             with pytest.raises(BadInput):
@@ -172,7 +172,7 @@ async def test_one_change_at_a_time(tmp_path: Path) -> None:
         raft = leader.node.replica.raft
         configuration = raft.configuration
         leader.node.replica.proposer.propose_now(configuration)
-        with pytest.raises(Unavailable, match="another change"):
+        with pytest.raises(Unavailable, match="another membership change"):
             await leader.node.call("admin.member_add", [{"id": "n9", "address": "127.0.0.1:9"}])
 
 

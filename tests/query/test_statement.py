@@ -278,7 +278,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
         ("SELECT name FROM sqlite_master", "reads rows and does nothing else; tables here: cities"),
         ("BEGIN", "reads rows and does nothing else"),
         ("SELECT load_extension('x')", "not authorized"),
-        ("SELECT '\ud800'", "is no Unicode text"),
+        ("SELECT '\ud800'", "is not valid Unicode text"),
         ("SELECT 1\0", "has a NUL in it"),
     ],
 )
@@ -362,10 +362,10 @@ def test_other_tables_cost_nothing(tmp_path: Path) -> None:
     ("params", "said"),
     [
         ((2**63,), "beyond 64 bits"),
-        (([1],), "no number, text, bytes or null"),
-        (("\ud800",), "no Unicode text"),
+        (([1],), "not a number, text, bytes or null"),
+        (("\ud800",), "not valid Unicode text"),
         ({"b": 1}, "a parameter 'a', and none of that name"),
-        ({"a": {}}, "no number, text, bytes or null"),
+        ({"a": {}}, "not a number, text, bytes or null"),
     ],
 )
 def test_invalid_parameters(view: View, params: Any, said: str) -> None:

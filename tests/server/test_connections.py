@@ -82,7 +82,7 @@ async def test_headers_and_bodies_have_a_time_limit(
         reader, _ = await connect(
             client.url, b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\n1"
         )
-        assert b"the body did not come within" in await reader.readuntil(b"done")
+        assert b"the body did not arrive within" in await reader.readuntil(b"done")
 
 
 async def test_a_silent_rpc_connection_ends(

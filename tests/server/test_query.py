@@ -59,7 +59,7 @@ REFUSED: list[Any] = [
     ({"sql": "SELECT * FROM towns"}, "tables here: cities"),
     ({"sql": "DELETE FROM cities"}, "may not be modified"),
     ({"sql": "SELECT ?", "params": [2**63]}, "beyond 64 bits"),
-    ({"sql": "SELECT ?", "params": [[1]]}, "no number"),
+    ({"sql": "SELECT ?", "params": [[1]]}, "not a number"),
     ({"sql": "SELECT ?", "params": 1}, "params must be"),
     ({"sql": "SELECT ?", "params": [{"$bytes": "!"}]}, "does not hold"),
     ({"sql": 1}, "sql must be text"),

@@ -182,7 +182,7 @@ async def test_a_file_that_can_t_be_read_to_its_end_is_cut_off(
     head, _, body = said.partition(b"\r\n\r\n")
     assert f"Content-Length: {len(content)}".encode() in head
     assert body == content[:64]
-    assert f"cut off behind 64 of {len(content)} bytes" in caplog.text and why in caplog.text
+    assert f"aborted after 64 of {len(content)} bytes" in caplog.text and why in caplog.text
     async with web.session.get(made.url(made.table)) as whole:
         assert await whole.read() == content
 
@@ -207,7 +207,7 @@ async def test_a_client_that_stops_reading_a_file(
             begun.close()
             is_gone.set()
             async with asyncio.timeout(5):
-                while "the client went away" not in caplog.text:
+                while "the client disconnected" not in caplog.text:
                     await asyncio.sleep(0.01)
     assert "bug" not in caplog.text and "failed" not in caplog.text
     assert 'code="500"' not in (await web.ask("GET", "/metrics")).body

@@ -103,7 +103,7 @@ def test_the_reason_for_the_end_of_a_leadership_is_reported() -> None:
         asked = process.spawn(node.snapshot(60.0))
         await asyncio.sleep(0.01)
         process.run(node.replica.raft.step_down, "its disk is full")
-        with pytest.raises(OutcomeUnknown, match="was on its way: its disk is full"):
+        with pytest.raises(OutcomeUnknown, match="was in flight: its disk is full"):
             await asked
 
     with world:
