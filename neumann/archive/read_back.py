@@ -5,10 +5,9 @@ The exit status of archive_command is only a claim. This reads the file where it
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
-from neumann.env.doors import Files
-from neumann.env.files import read_file
 from neumann.errors import ArchiveGap, Corrupt, WrongHistory
 from neumann.snapshot.segment_file import End, scan_segment
 
@@ -20,7 +19,9 @@ class ReadBack(NamedTuple):
     bytes: int
 
 
-def read_back(disk: Files, directory: str, name: str, point: str, cluster_id: bytes) -> ReadBack:
+def read_back(
+    read: Callable[[str], bytes], directory: str, name: str, point: str, cluster_id: bytes
+) -> ReadBack:
     """Find the restore point in that segment of the archive.
 
     ArchiveGap: the file is not there. Corrupt: it is not as it was sealed. WrongHistory: it belongs to
@@ -28,7 +29,7 @@ def read_back(disk: Files, directory: str, name: str, point: str, cluster_id: by
     """
     path = f"{directory}/{name}"
     try:
-        data = read_file(disk, path)
+        data = read(path)
     except FileNotFoundError as error:
         raise ArchiveGap(
             f"archive_command ended with 0, and {path} is not there",

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
-from neumann.backends.router import Backends
 from neumann.env.doors import Files
 from neumann.env.files import read_file
 
@@ -23,11 +22,6 @@ BYTES_MAX = 256 * 1024 * 1024
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
-
-
-def parallel_reads(files: Files, location: str) -> int:
-    """How many threads should read from a location. A plain disk needs one."""
-    return files.parallel_reads(location) if isinstance(files, Backends) else 1
 
 
 class Prefetcher:

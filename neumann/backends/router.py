@@ -15,7 +15,7 @@ from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import normalize, parse
 from neumann.env.disk import RealDisk, inherit_owner
-from neumann.env.doors import Disk, FileStat, ReadableFile
+from neumann.env.doors import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
 from neumann.format.names import ENCRYPTED, WAL
 
@@ -103,6 +103,11 @@ class Backends:
         found = self._listed[backend.path(key)] = backend.list(key, after=after)
         return dict(found)
 
+    def is_listed_cold(self, path: str) -> bool:
+        """Whether the last listing of its directory showed this file in cold storage."""
+        directory, _, name = path.rpartition("/")
+        return (entry := self._listed.get(directory, {}).get(name)) is not None and entry.is_cold
+
     def require_warm(self, paths: Iterable[str]) -> None:
         """Raise one ColdObject for all of these files that were listed as cold and have not been thawed."""
         routes = [self._route(path) for path in paths]
@@ -164,3 +169,22 @@ class Backends:
             if root not in self._roots:
                 self._roots[root] = importlib.import_module(module).connect(root)
             return self._roots[root], key
+
+
+# Recovery also reads from a plain disk, which has neither latency nor cold storage.
+
+
+def parallel_reads(files: Files, location: str) -> int:
+    """How many threads should read from a location."""
+    return files.parallel_reads(location) if isinstance(files, Backends) else 1
+
+
+def is_cold(files: Files, path: str) -> bool:
+    """Whether the last listing showed this file in cold storage."""
+    return isinstance(files, Backends) and files.is_listed_cold(path)
+
+
+def require_warm(files: Files, paths: Iterable[str]) -> None:
+    """See Backends.require_warm."""
+    if isinstance(files, Backends):
+        files.require_warm(paths)

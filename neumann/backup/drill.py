@@ -9,7 +9,7 @@ from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.backup.restoring import backup_target, prepare
 from neumann.env.doors import Env
 from neumann.env.scratch import scratch_directory
-from neumann.errors import ArchiveGap, BeyondArchive, NotFound
+from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
 from neumann.recovery.path import Survey
@@ -41,7 +41,7 @@ def restore_backup(env: Env, repository: RepositoryFiles, backup: Backup, conten
     target, timeline = backup_target(backup)
     try:
         restored = _restore(env, repository, target, timeline, without=backup.id)
-    except (ArchiveGap, BeyondArchive, NotFound):
+    except (ArchiveGap, BeyondArchive, ColdObject, NotFound):
         # The files were checked before. So the log never reached back to an earlier backup, or has expired.
         restored = _restore(env, repository, target, timeline)
     compare_rows(backup, content, "the log leads to", ContentSummary(restored.rows, restored.digest))

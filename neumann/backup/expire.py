@@ -20,7 +20,7 @@ from neumann.backup import inventory, policy
 from neumann.backup.checks import remove_checks
 from neumann.backup.extent import forget_log
 from neumann.backup.inventory import Inventory
-from neumann.backup.known_log import remember_log
+from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import DAY_NS, Keep, Plan
 from neumann.backup.repository import BEGUN, CONDEMNED, PIN, RepositoryFiles
 from neumann.errors import Unavailable
@@ -70,11 +70,12 @@ def expire(
 
     `running` is the timeline of the running cluster, if it is known. `progress` counts deleted files.
     """
-    prepared = prepare(repository, inventory.take(repository, running), keep, clock())
+    catalog = open_log(repository)
+    prepared = prepare(repository, inventory.take(repository, running, catalog), keep, clock())
     if not confirm:
         return prepared.expiry
+    remember_log(repository, catalog)  # first, so that the second inventory reads no segment again
     deleted = _carry_out(repository, prepared, keep, clock, running, progress)
-    remember_log(repository)
     return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
 
 

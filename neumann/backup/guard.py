@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from shlex import quote
 from typing import Protocol
 
@@ -60,7 +61,7 @@ def admit(
         if is_archive and manifest.archiving.through <= history.base.index:
             writer.flush_archive()  # archiving has only just started, and its first upload may be pending
         is_expected = (
-            is_archive or catalog.segments(history.timeline) or had_log(repository, history.timeline)
+            is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
         )
         if is_expected and not backend.exists(path):
             raise lost_history(repository.location, history.timeline)
@@ -73,7 +74,7 @@ def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
     has dropped that part of its log, only the backup itself can be compared.
     """
     timeline = manifest.history.timeline
-    ends = [catalog.scan(last, bodies=False).last for last in catalog.segments(timeline)[-1:]]
+    ends = [catalog.scan(last, bodies=False).last for last in islice(catalog.newest_first(timeline), 1)]
     if contradiction(catalog, manifest) or any(writer.has_log_point(end) is False for end in ends):
         raise WrongHistory(
             f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "

@@ -91,7 +91,7 @@ def check_log_files(repository: RepositoryFiles, catalog: Catalog) -> Iterator[N
     yield from missing_log(repository)
     directory = f"{repository.location}/{names.WAL}"
     listed = set(repository.files.list(directory))
-    for timeline in sorted({segment.timeline for segment in catalog.files} & catalog.histories.keys()):
+    for timeline in sorted({segment.timeline for segment in catalog.newest()} & catalog.histories.keys()):
         if (name := names.history_name(timeline)) not in listed:
             yield ArchiveGap(
                 f"{directory}/{name} is missing", remedy=f"copy raft/{name} there from the leader"

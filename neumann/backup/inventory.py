@@ -129,7 +129,7 @@ def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, Line]:
 
 def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
     """The time of the newest frame that the archive has of this timeline."""
-    for segment in reversed(catalog.segments(timeline)):
+    for segment in catalog.newest_first(timeline):
         if last_ns := catalog.scan(segment, bodies=False).last_time_ns:
             return last_ns
     return 0

@@ -1,8 +1,8 @@
-"""Remembers what the headers of sealed segments say, so that `backup-list` and `expire` read only newer ones.
+"""A cache of what the headers of sealed segments say, so that commands read only the newer segments.
 
-A sealed segment never changes. `expire` runs after each backup, and writes the record. What it says of a
-segment counts as long as the file has the same size. `wal-list`, `wal-verify`, `drill` and every restore read
-the files themselves.
+A sealed segment never changes, so an entry counts as long as the file has the same size. `expire` writes the
+record after each backup. If it is missing or corrupt, commands are slower and have the same result. A restore
+reads the segments that it replays from their files, and a full verification reads all.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
@@ -26,20 +26,26 @@ _PACKED_BYTES_MAX = 23 * 1024 * 1024
 """A record may have 32 MiB, with base64. That is room for the newest 200,000 segments."""
 
 
-def open_log(repository: RepositoryFiles) -> Catalog:
-    """The log of the repository, with what is known of it."""
+def known_segments(repository: RepositoryFiles) -> list[KnownSegment]:
+    """The content of the cache."""
     rows = msgpack.Unpacker(use_list=False)
     rows.feed(base64.b64decode(repository.read_cache(LOG, _NAME).get("segments", "")))
-    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=map(_known, rows))
+    return list(map(_known, rows))
 
 
-def remember_log(repository: RepositoryFiles) -> None:
+def open_log(repository: RepositoryFiles) -> Catalog:
+    """The log of the repository, with what the cache knows about it."""
+    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_segments(repository))
+
+
+def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:
     """Read the headers that are not known yet, and write all of them down."""
-    catalog, packed = open_log(repository), bytearray()
+    catalog, packed = catalog or open_log(repository), bytearray()
     for segment in reversed(catalog.files):
         scan = catalog.scan(segment, bodies=False)
         if scan.seal is not None and not catalog.is_partial(segment):
-            packed += msgpack.packb(_row(segment.bytes, scan, scan.seal))
+            size = catalog.listed_bytes(segment.timeline, segment.first_index)
+            packed += msgpack.packb(_row(size, scan, scan.seal))
         if len(packed) > _PACKED_BYTES_MAX:
             break
     repository.write_record(LOG, _NAME, {"segments": base64.b64encode(packed).decode()})

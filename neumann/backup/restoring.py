@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from neumann.backup.known_log import open_log
+from neumann.backup.known_log import known_segments, open_log
 from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.env.doors import Env
 from neumann.errors import BadInput, Corrupt, NeumannError
@@ -35,6 +35,8 @@ def prepare(
     """
     asked = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
+    if repository is not None:
+        request = replace(request, known=known_segments(repository))
     plan = plan_restore(env, request)
     try:
         if request.target != asked and plan.path.rejected:  # the log has other rows at that backup's index

@@ -166,8 +166,8 @@ def _check_log_reaches(repository: RepositoryFiles, manifest: Manifest) -> bool:
     catalog = open_log(repository)
     if catalog.is_empty:
         return False
-    own = catalog.segments(manifest.history.timeline)
-    end = catalog.scan(own[-1], bodies=False).last.index if own else 0
+    newest = catalog.last_to_begin(manifest.history.timeline)
+    end = catalog.scan(newest, bodies=False).last.index if newest is not None else 0
     if end < manifest.point.index:
         raise ArchiveGap(
             f"backup {manifest.snapshot_id} is complete, but the log in {catalog.directory} ends at index "

@@ -26,6 +26,7 @@ from neumann.env.doors import Env
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
+    ColdObject,
     Corrupt,
     FormatTooNew,
     NeumannError,
@@ -161,7 +162,7 @@ def _check_files(
 ) -> Verification:
     report = Verification(running=cluster.timeline)
     if isinstance(repository, Source):
-        _check_log(env, None, repository, scope, cluster, report)
+        _check_log(env, None, repository, scope, cluster, report, progress)
         return report
     if scope.backups:
         report.backups, report.problems, report.skipped = integrity.check_backups(repository)
@@ -175,7 +176,7 @@ def _check_files(
             repository.backend.probe()  # both copies of the wrapped key, if it is encrypted
         except (Corrupt, RefusedByState) as error:
             report.problems.append(error)
-        _check_log(env, repository, repository.source, scope, cluster, report)
+        _check_log(env, repository, repository.source, scope, cluster, report, progress)
     if scope.backups:
         catalog = report.log.catalog if report.log is not None else None
         report.problems += integrity.check_owner_of_records(repository, report.backups, catalog)
@@ -192,11 +193,18 @@ def _check_log(
     scope: Scope,
     cluster: ClusterView,
     report: Verification,
+    progress: Progress | None,
 ) -> None:
     files, bodies = env.backends, scope.log == "bytes"
-    cached = open_log(repository) if repository is not None and not bodies else None
+    cached = open_log(repository) if repository is not None and (scope.since_ns or not bodies) else None
     log = report.log = survey(
-        files, source, bodies=bodies, since_ns=scope.since_ns, running=cluster.timeline, catalog=cached
+        files,
+        source,
+        bodies=bodies,
+        since_ns=scope.since_ns,
+        running=cluster.timeline,
+        catalog=cached,
+        progress=progress,
     )
     if log.catalog.is_empty and not report.backups and report.ok and not scope.may_be_empty:
         where = source.wal_directory or source.snapshot_directory
@@ -218,6 +226,10 @@ def _check_log(
     for problem in problems:
         problem.remedy = problem.remedy or _LOG_REMEDY
     report.problems += problems
+    try:
+        log.catalog.require_warm(cold := log.catalog.cold())
+    except ColdObject as error:
+        report.skipped.append(f"{len(cold):,} segments in cold storage: {error.remedy}")
     report.skipped += [f"{log.catalog.directory}/{name}: not a log file" for name in log.catalog.unknown]
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from neumann.archive.read_back import read_back
+from neumann.backup.known_log import known_segments
 from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
@@ -18,14 +19,13 @@ from neumann.cli.call import Call, verb
 from neumann.cli.directories import (
     ArchiveOptions,
     archive_options,
-    check_is_archive,
     configured_repo,
     find_source,
     open_repository,
     places,
 )
 from neumann.env import Files
-from neumann.errors import NeumannError, WrongHistory
+from neumann.errors import NeumannError, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.recovery import search as search_engine
@@ -78,6 +78,13 @@ def _check_log(call: Call, archive: ArchiveOptions, scope: Scope) -> Verificatio
         return check(call, source, scope)
     with open_repository(call, archive.repo) as repository:
         return check(call, repository, scope)
+
+
+def _catalog(call: Call, files: Files, archive: ArchiveOptions, directory: str) -> Catalog:
+    if archive.wal_dir:
+        return Catalog(files, directory)
+    with open_repository(call, archive.repo) as repository:
+        return Catalog(files, directory, known=known_segments(repository))
 
 
 def _problem_lines(body: dict[str, Any]) -> list[str]:
@@ -145,8 +152,9 @@ def wal_search(
     times = [parse_time(text) if text else 0 for text in (since, until)]
     wrong: list[NeumannError] = []
     with places() as files:
-        catalog = Catalog(files, find_source(call, files, archive).wal_directory)
-        check_is_archive(catalog)
+        catalog = _catalog(call, files, archive, find_source(call, files, archive).wal_directory)
+        if catalog.is_empty:  # a search of nothing must not succeed
+            raise NotFound(f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?")
         found = list(islice(search(catalog, Query(table, key, op, *times), wrong), limit + 1))
     entries = [
         {
@@ -225,11 +233,12 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
         reply = call.node.post("/admin/archive/check", params={"begin": begin}).body
         if named:
             cluster_id = bytes.fromhex(reply["cluster_id"])
-            found = read_back(files, directory, reply["file"], reply["name"], cluster_id)
+            catalog = _catalog(call, files, archive, directory)
+            found = read_back(catalog.read_path, directory, reply["file"], reply["name"], cluster_id)
             parsed = names.parse_segment(reply["file"])
             assert parsed is not None
             said = Archived(cluster_id, str(parsed[0]), reply["index"])
-            window = recoverable(files, find_source(call, files, archive), said)[-1]
+            window = recoverable(files, find_source(call, files, archive), said, catalog)[-1]
     body = {
         **reply,
         "read_back": found._asdict() if found else None,

@@ -26,13 +26,12 @@ from neumann.env import Env
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.owner import check_links, give_to_owner
-from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, NotFound, Unavailable
+from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, Unavailable
 from neumann.format.names import Paths
 
 if TYPE_CHECKING:
     from neumann.archive.sources import Source
     from neumann.backup.repository import RepositoryFiles
-    from neumann.recovery.catalog import Catalog
     from neumann.recovery.coverage import ClusterView
     from neumann.recovery.targets import Target
 
@@ -236,12 +235,6 @@ def running_timeline(call: Call) -> str:
     if cluster.refusal is not None:
         call.note(f"the timeline of the running cluster is unknown: {cluster.refusal}")
     return cluster.timeline
-
-
-def check_is_archive(catalog: Catalog) -> None:
-    """NotFound for a directory without any segment of a log: a check of nothing must not succeed."""
-    if catalog.is_empty:
-        raise NotFound(f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?")
 
 
 # --- a node --------------------------------------------------------------------------------------

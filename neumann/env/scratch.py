@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
+import weakref
 from contextlib import AbstractContextManager
+from typing import IO
+
+_MEMORY_BYTES = 64 * 1024 * 1024
 
 
 def scratch_directory() -> AbstractContextManager[str]:
@@ -15,3 +20,50 @@ def scratch_directory() -> AbstractContextManager[str]:
 def _root() -> str:
     """Not /tmp, which is often held in memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"
+
+
+class Spool:
+    """Keeps downloaded files by name, so that a second read costs no request. It is only a cache.
+
+    The newest files are in memory. With `spills`, older ones move to an unlinked temporary file while that
+    leaves half of the disk space free. Otherwise they are dropped.
+    """
+
+    def __init__(self, *, spills: bool) -> None:
+        self._spills = spills
+        self._memory: dict[str, bytes] = {}
+        self._memory_bytes = 0
+        self._spilled: dict[str, tuple[int, int]] = {}
+        self._file: IO[bytes] | None = None
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._memory or name in self._spilled
+
+    def get(self, name: str) -> bytes | None:
+        """The file, or None if it is not kept."""
+        if name in self._spilled and self._file is not None:
+            return os.pread(self._file.fileno(), *self._spilled[name])
+        return self._memory.get(name)
+
+    def put(self, name: str, data: bytes) -> None:
+        """Add a file that is not kept yet."""
+        while self._memory and self._memory_bytes + len(data) > _MEMORY_BYTES:
+            oldest = next(iter(self._memory))
+            self._memory_bytes -= len(self._memory[oldest])
+            self._spill(oldest, self._memory.pop(oldest))
+        self._memory[name] = data
+        self._memory_bytes += len(data)
+
+    def _spill(self, name: str, data: bytes) -> None:
+        if not self._spills:
+            return
+        try:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(buffering=0, dir=_root())  # noqa: SIM115
+                weakref.finalize(self, self._file.close)
+            offset = self._file.tell()
+            self._spills = offset + len(data) < shutil.disk_usage(_root()).free
+            if self._spills and self._file.write(data) == len(data):
+                self._spilled[name] = len(data), offset
+        except OSError:
+            self._spills = False  # the file is downloaded again when it is needed

@@ -1,26 +1,30 @@
-"""What an archive has of the log: its segments, its histories, its gaps, and every file that is damaged.
+"""The log files of an archive: its segments, its histories, and the files that are corrupt.
 
-A catalog reads the first bytes of each segment, and a whole segment only for `scan`. `check_log` finds the
-gaps from the files themselves, never from a record of what was archived. A missing directory or file is
-NotFound. An error in reading is passed on, so "failed" is never taken for "not there".
+The cost follows the work, not the size of the archive. A catalog starts from one listing, and loads a segment
+when a caller first needs it: from a disk its first bytes, from a remote backend the whole file in one
+request. `files` and `segments` load everything. An error in reading is passed on, so a failure is never taken
+for a missing file.
 
-The archive may be in use. wal-receive removes a part as soon as its segment is whole. So a catalog first
-takes the parts into memory, and lists the segments after that.
+The archive may be in use, and a part is removed as soon as its segment is complete. So a catalog first reads
+the parts into memory, and lists the segments after that.
 """
 
 from __future__ import annotations
 
+import contextlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import zip_longest
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
+from neumann.backends.router import is_cold, parallel_reads, require_warm
 from neumann.env.doors import Disk, Files
-from neumann.env.files import read_file, size_of
+from neumann.env.files import read_file
+from neumann.env.scratch import Spool
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,
+    ColdObject,
     Corrupt,
     FormatTooNew,
     NeumannError,
@@ -36,6 +40,7 @@ from neumann.format.history import History
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.names import Paths
 from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.progress import Progress
 from neumann.snapshot.segment_file import (
     SEAL_BYTES_MAX,
     End,
@@ -47,8 +52,9 @@ from neumann.snapshot.segment_file import (
 )
 from neumann.store.manifests import load_newest
 
-_Begin = tuple[bytes, int]
-"""(first bytes, size) of a segment's file."""
+_Key = tuple[Timeline, int]
+"""The timeline and first index of a segment, as in its name."""
+_NO_END = 1 << 64
 
 
 class SegmentFile(NamedTuple):
@@ -93,12 +99,12 @@ class Catalog:
     """One archive directory; "" is an archive without a log.
 
     `tail` is the log directory of a stopped node, or "". Its segments fill in where the archive has none, and
-    its newest segment counts although it is open. Its entries may never have been committed. Those in a
-    partial segment from wal-receive were committed. `prefetcher` may fetch files before they are read. A
-    `known` segment is not read for its headers if it still has its size.
+    its newest segment counts although it is open. Its entries may never have been committed; those of a part
+    were. A `known` segment is not read for its headers if it still has its size. With `for_replay`, all
+    downloads are kept, because the replay reads them again.
 
-    `files` are in the order of timeline and index. `histories` has each timeline that a history file or
-    `add_history` names. `is_empty`: the directory has no segment, good or damaged.
+    `histories` has each timeline that a history file or `add_history` names. `problems` has the corrupt files
+    that were loaded so far. `is_empty`: the directory has no segment, intact or corrupt.
     """
 
     def __init__(
@@ -108,35 +114,43 @@ class Catalog:
         tail: str = "",
         prefetcher: Prefetcher | None = None,
         known: Iterable[KnownSegment] = (),
+        *,
+        for_replay: bool = False,
     ) -> None:
         self.directory = directory
         self.tail = tail
-        self.files: list[SegmentFile] = []
         self.histories: dict[Timeline, History] = {}
         self.problems: list[Problem] = []
         self.unknown: list[str] = []
         self.retired: set[Timeline] = set()
         self._disk = disk
-        self._prefetcher = prefetcher or Prefetcher(disk)
+        self._is_remote = parallel_reads(disk, directory) > 1
+        self._prefetcher = prefetcher or Prefetcher(disk, parallel_reads(disk, directory))
+        self._spool = Spool(spills=for_replay)
+        self._paths: dict[_Key, list[str]] = {}  # the files that may hold a segment, best first
+        self._indexes: dict[Timeline, list[int]] = {}
+        self._loaded: dict[_Key, SegmentFile | None] = {}
+        self._known = {(one.scan.header.timeline, one.scan.header.first_index): one for one in known}
+        self._unread: set[_Key] = set()  # loaded from `known`
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
-        self._last_indexes: dict[str, int] = {}
-        self._by_timeline: dict[Timeline, list[SegmentFile]] = {}
+        self._downloaded: dict[str, SegmentScan] = {}
         listed = disk.list(directory) if directory else []
         self._parts = self._read_parts(listed)
         if self._parts:
             listed = disk.list(directory)
         for name in listed:
             self._look_at(name)
-        archived = list(filter(None, map(names.parse_segment, listed)))
-        self.is_empty = not archived and not self._parts
-        self._look_at_segments(directory, self._take_known(archived, known))
-        good = {(segment.timeline, segment.first_index) for segment in self.files}
-        in_tail = map(names.parse_segment, disk.list(tail) if tail else ())
-        self._look_at_segments(tail, (parsed for parsed in in_tail if parsed not in good))
-        self._sort()
-        for path, data in self._parts.items():
-            self._look_at_part(path, data)
-        self._sort()
+        self.is_empty = not self._paths and not self._parts
+        self._cold = {
+            key for key, paths in self._paths.items() if self._is_remote and is_cold(disk, paths[0])
+        }
+        for name in disk.list(tail) if tail else ():
+            if (key := names.parse_segment(name)) is not None:
+                self._paths.setdefault(key, []).append(f"{tail}/{name}")
+        self._index()
+        for path in [path for path in self._parts if not self._is_superseded(path)]:
+            self._add_part(path)
+        self._index()
 
     def add_history(self, history: History) -> None:
         """Add the timeline of a manifest's history, and all its ancestors."""
@@ -149,170 +163,300 @@ class Catalog:
                     remedy="keep the files of one cluster",
                 )
 
+    def keep_only(self, cluster_id: bytes) -> None:
+        """Forget the files of all other clusters."""
+        foreign = {timeline for timeline, h in self.histories.items() if h.cluster_id != cluster_id}
+        foreign |= {segment.timeline for segment in self.newest() if segment.cluster_id != cluster_id}
+        self.histories = {t: h for t, h in self.histories.items() if t not in foreign}
+        self.problems = [problem for problem in self.problems if problem.timeline not in foreign]
+        self._indexes = {t: indexes for t, indexes in self._indexes.items() if t not in foreign}
+
+    # --- finding segments ------------------------------------------------------------------------
+
+    @property
+    def files(self) -> list[SegmentFile]:
+        """All usable segments, in the order of timeline and index."""
+        return [segment for timeline in self._indexes for segment in self.walk(timeline)]
+
+    @property
+    def timelines(self) -> list[Timeline]:
+        """The timelines that the name of a segment has, in order."""
+        return list(self._indexes)
+
+    def segments(self, timeline: Timeline) -> list[SegmentFile]:
+        """All usable segments of one timeline, in order."""
+        return list(self.walk(timeline))
+
+    def first_indexes(self, timeline: Timeline) -> Sequence[int]:
+        """Where the timeline's segments begin according to their names, usable or not. Reads nothing."""
+        return self._indexes.get(timeline, ())
+
+    def walk(
+        self, timeline: Timeline, first: int = 0, last: int = _NO_END, *, bodies: bool = False
+    ) -> Iterator[SegmentFile]:
+        """The usable segments that may have entries first..last, in order, fetched ahead. With `bodies` they
+        come from their files, never from `known`."""
+        keys = self.keys(timeline, first, last)
+        with contextlib.suppress(ColdObject):  # `cold` lists them
+            self.require_warm(key for key in keys if self._needs_file(key, bodies))
+        self.prefetch_scans(keys, bodies=bodies)
+        return (segment for key in keys if (segment := self._load(key, bodies)) is not None)
+
+    def newest_first(
+        self, timeline: Timeline, index: int = _NO_END, *, bodies: bool = False
+    ) -> Iterator[SegmentFile]:
+        """The usable segments that begin at this index or before it, loaded one by one."""
+        indexes = self.first_indexes(timeline)
+        for position in reversed(range(bisect_right(indexes, index))):
+            if (segment := self._load((timeline, indexes[position]), bodies)) is not None:
+                yield segment
+
+    def last_to_begin(
+        self, timeline: Timeline, index: int = _NO_END, *, bodies: bool = False
+    ) -> SegmentFile | None:
+        """The last usable segment that begins at this index or before it."""
+        return next(self.newest_first(timeline, index, bodies=bodies), None)
+
+    def newest(self) -> list[SegmentFile]:
+        """The last usable segment of each timeline."""
+        return list(filter(None, map(self.last_to_begin, self._indexes)))
+
+    def index_after(self, timeline: Timeline, time_ns: int, first: int = 0) -> int:
+        """The first index of the first segment that begins after this time and after the index `first`, by
+        binary search; above any index if there is none."""
+        indexes = self.first_indexes(timeline)
+
+        def begins_ns(index: int) -> int:
+            dated = (one.first_time_ns for one in self.newest_first(timeline, index) if one.first_time_ns)
+            return next(dated, 0)
+
+        position = bisect_right(indexes, time_ns, bisect_right(indexes, first), key=begins_ns)
+        return indexes[position] if position < len(indexes) else _NO_END
+
+    def index_at(self, timeline: Timeline, time_ns: int) -> int:
+        """An index from which on the segments have all entries of this time and later."""
+        if not time_ns:
+            return 0
+        before = self.newest_first(timeline, self.index_after(timeline, time_ns) - 1)
+        return next((one.first_index for one in before if one.first_time_ns), 0)
+
+    def cluster_ids(self) -> set[bytes]:
+        """The clusters of all histories and segments. No two clusters share a timeline."""
+        segments = [self.last_to_begin(one) for one in self._indexes if one not in self.histories]
+        segments += [one for one in self._loaded.values() if one and one.timeline in self._indexes]
+        return {one.cluster_id for one in segments if one} | {h.cluster_id for h in self.histories.values()}
+
+    def problem_at(self, timeline: Timeline, index: int) -> Problem | None:
+        """The corrupt file of this timeline that begins at `index`, according to its name."""
+        if (timeline, index) in self._paths:
+            self._load((timeline, index), False)
+        return next((p for p in self.problems if p.timeline == timeline and p.first_index == index), None)
+
+    def cold(self) -> list[_Key]:
+        """The segments that were wanted and could not be read, because they are in cold storage."""
+        return sorted(key for key in self._cold if self._loaded.get(key, True) is None)
+
+    def require_warm(self, keys: Iterable[_Key]) -> None:
+        """One ColdObject for all of these segments that must be thawed before they can be read."""
+        cold = sorted(self._cold.intersection(keys))
+        require_warm(self._disk, [self._paths[key][0] for key in cold])
+        for key in cold:
+            self._cold.remove(key)
+            if self._loaded.get(key, True) is None:
+                del self._loaded[key]
+
+    def keys(self, timeline: Timeline, first: int, last: int) -> list[_Key]:
+        """The segments that may have the entries first..last, according to their names."""
+        indexes = self.first_indexes(timeline)
+        wanted = indexes[max(0, bisect_right(indexes, first) - 1) : bisect_right(indexes, last)]
+        return [(timeline, index) for index in wanted]
+
+    # --- reading segments ------------------------------------------------------------------------
+
     def is_tail(self, segment: SegmentFile) -> bool:
         """Whether the file is in a node's own log, and not in the archive."""
         return bool(self.tail) and segment.path.startswith(f"{self.tail}/")
 
     def is_partial(self, segment: SegmentFile) -> bool:
-        """Whether the segment may still grow. Then it is not damage that it has no end."""
+        """Whether the segment may still grow. Then it is not corruption that it has no end."""
         is_open = self.is_tail(segment) and self.scan(segment, bodies=False).end is End.OPEN
         return is_open or segment.path.endswith(names.PART)
 
-    def cluster_ids(self) -> set[bytes]:
-        """The clusters of all segments and histories."""
-        return {h.cluster_id for h in self.files} | {h.cluster_id for h in self.histories.values()}
-
-    def keep_only(self, cluster_id: bytes) -> None:
-        """Forget the files of all other clusters."""
-        strange = {timeline for timeline, h in self.histories.items() if h.cluster_id != cluster_id}
-        self.files = [segment for segment in self.files if segment.cluster_id == cluster_id]
-        self.histories = {t: h for t, h in self.histories.items() if t not in strange}
-        self.problems = [problem for problem in self.problems if problem.timeline not in strange]
-        self._sort()
-
-    def segments(self, timeline: Timeline) -> Sequence[SegmentFile]:
-        """The segments of one timeline, in order."""
-        return self._by_timeline.get(timeline, ())
-
-    def last_to_begin(self, timeline: Timeline, index: int) -> SegmentFile | None:
-        """The last segment that begins at this index or before it."""
-        segments = self.segments(timeline)
-        count = bisect_right(segments, index, key=lambda segment: segment.first_index)
-        return segments[count - 1] if count else None
-
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
-        """Read a whole segment, once. With `bodies` every byte is checked, otherwise the headers of
-        frames."""
-        known = self._known(segment, bodies)
-        if known is None:
-            is_own = bool(self.tail) and segment.path.startswith(f"{self.tail}/")
-            known = scan_segment(self.read(segment), segment.path, bodies=bodies, may_be_open=is_own)
-            self._scans[segment.path, bodies] = known
-        return known
-
-    def _known(self, segment: SegmentFile, bodies: bool) -> SegmentScan | None:
-        return self._scans.get((segment.path, True)) or self._scans.get((segment.path, bodies))
-
-    def prefetch(self, segments: Iterable[SegmentFile]) -> None:
-        """These segments are probably read next."""
-        self._prefetcher.announce((one.path, one.bytes) for one in segments if one.path not in self._parts)
-
-    def prefetch_scans(self, segments: Iterable[SegmentFile], *, bodies: bool) -> None:
-        """These segments are probably scanned next. Those that were scanned are not read again."""
-        self.prefetch(segment for segment in segments if self._known(segment, bodies) is None)
+        """Read a whole segment, once. With `bodies` every byte is checked, otherwise the frame headers."""
+        found = self._scanned(segment.path, bodies)
+        if found is None:
+            data, is_own = self.read(segment), self.is_tail(segment)
+            found = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
+        if bodies or (segment.path, True) not in self._scans:
+            self._scans[segment.path, bodies] = found
+        return found
 
     def read(self, segment: SegmentFile) -> bytes:
         """The segment's bytes."""
-        return self._parts.get(segment.path) or self._prefetcher.read(segment.path)
+        return self._parts.get(segment.path) or self.read_path(segment.path)
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
-        """The headers of a segment's good frames."""
+        """The headers of a segment's intact frames."""
         return headers_of(self.read(segment), segment.path)
+
+    def listed_bytes(self, timeline: Timeline, first_index: int) -> int:
+        """The size of a segment as the listing has it. It differs from its length if it is encrypted."""
+        path = self._paths[timeline, first_index][0]
+        return len(self._parts[path]) if path in self._parts else self._disk.stat(path).size_bytes
+
+    def prefetch(self, segments: Iterable[SegmentFile]) -> None:
+        """These segments are probably read next."""
+        wanted = (one for one in segments if one.path not in self._parts and one.path not in self._spool)
+        self._prefetcher.announce((one.path, one.bytes) for one in wanted)
+
+    def prefetch_scans(self, keys: Iterable[_Key], *, bodies: bool) -> None:
+        """These segments are probably scanned next. Those that were scanned are not read again."""
+        wanted = [key for key in keys if key not in self._cold and self._needs_file(key, bodies)]
+        if wanted := [key for key in wanted if self._paths[key][0] not in self._spool]:
+            self._prefetcher.announce((self._paths[key][0], self.listed_bytes(*key)) for key in wanted)
 
     def seals(self, timeline: Timeline, index: int = 0) -> Iterator[Seal]:
         """The markers that end the timeline's segments, from the last one before `index` on. Reads only the
         ends of the files, and only of those that were not scanned."""
-        segments = self.segments(timeline)
-        wanted = segments[max(0, sum(one.first_index <= index for one in segments) - 2) :]
-        seals = {one.path: scan.seal for one in wanted if (scan := self._known(one, False)) and scan.seal}
-        seals_of_parts = {path: seal_in(data[-SEAL_BYTES_MAX:]) for path, data in self._parts.items()}
-        found = seals | seals_of_parts
-        unread = [one.path for one in wanted if one.path not in found]
-        found.update(zip(unread, map(seal_in, self._prefetcher.each(_read_end, unread)), strict=True))
-        return filter(None, (found[one.path] for one in wanted))
+        indexes = self.first_indexes(timeline)
+        keys = [(timeline, first) for first in indexes[max(0, bisect_right(indexes, index) - 2) :]]
+        found = {key: self._seal(key) for key in keys if key in self._loaded or self._is_known(key)}
+        unread = [key for key in keys if key not in found and key not in self._cold]
+        ends = self._prefetcher.each(_read_end, [self._paths[key][0] for key in unread])
+        found.update(zip(unread, map(seal_in, ends), strict=True))
+        return filter(None, map(found.get, keys))
 
-    def problem_at(self, timeline: Timeline, index: int) -> Problem | None:
-        """The damaged file of this timeline that begins at `index`, according to its name."""
-        return next((p for p in self.problems if p.timeline == timeline and p.first_index == index), None)
+    def _seal(self, key: _Key) -> Seal | None:
+        if (segment := self._load(key, False)) is None:
+            return None
+        if (scan := self._scanned(segment.path, False)) is not None and scan.seal is not None:
+            return scan.seal
+        data = self._parts.get(segment.path) or self._spool.get(segment.path)
+        return seal_in(data[-SEAL_BYTES_MAX:] if data else _read_end(self._disk, segment.path))
+
+    # --- loading ---------------------------------------------------------------------------------
+
+    def _load(self, key: _Key, bodies: bool) -> SegmentFile | None:
+        """None if no file of this segment can be used."""
+        if key in self._loaded and not (bodies and key in self._unread):
+            return self._loaded[key]
+        path, found = self._paths[key][0], None
+        if not bodies and self._is_known(key):
+            size, scan = self._known[key]
+            found = SegmentFile(
+                path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size
+            )
+            self._scans[path, False] = scan
+            self._unread.add(key)
+        else:
+            self._scans.pop((path, False), None)
+            self._unread.discard(key)
+            paths = self._paths[key][key in self._cold :]
+            found = next(filter(None, (self._load_file(path, key) for path in paths)), None)
+        self._loaded[key] = found
+        return found
+
+    def _load_file(self, path: str, key: _Key) -> SegmentFile | None:
+        try:
+            if not self._is_remote or not path.startswith(f"{self.directory}/"):
+                return _decode_head(*_read_begin(self._disk, path), path, key)
+            data = self.read_path(path)
+            found = _decode_head(data, len(data), path, key)
+        except (Corrupt, FormatTooNew) as error:
+            self.problems.append(Problem(path, *key, error))
+            return None
+        self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
+        return found
+
+    def read_path(self, path: str) -> bytes:
+        """All bytes of a file of the archive. A download is kept for the next read."""
+        data = self._spool.get(path)
+        if data is None:
+            data = self._prefetcher.read(path)
+            if self._is_remote:
+                self._spool.put(path, data)
+        return data
+
+    def _scanned(self, path: str, bodies: bool) -> SegmentScan | None:
+        found = self._scans.get((path, True)) or self._scans.get((path, bodies))
+        if found is None and (whole := self._downloaded.get(path)) and (bodies or whole.end is End.SEALED):
+            return whole
+        return found
+
+    def _is_known(self, key: _Key) -> bool:
+        is_archived = key in self._known and self._paths[key][0].endswith(names.SEGMENT)
+        return is_archived and self._known[key].bytes == self.listed_bytes(*key)
+
+    def _needs_file(self, key: _Key, bodies: bool) -> bool:
+        if key not in self._loaded or key in self._unread:
+            return bodies or not self._is_known(key)
+        if (segment := self._loaded[key]) is None:
+            return key in self._cold
+        return segment.path not in self._parts and self._scanned(segment.path, bodies) is None
+
+    # --- the listing -----------------------------------------------------------------------------
 
     def _look_at(self, name: str) -> None:
         path = f"{self.directory}/{name}"
-        if (timeline := names.parse_history(name)) is not None:
+        if (key := names.parse_segment(name)) is not None:
+            self._paths[key] = [path]
+        elif (timeline := names.parse_history(name)) is not None:
             self._look_at_history(path, timeline)
         elif (timeline := names.parse_retired(name)) is not None:
             self.retired.add(timeline)
-        elif names.parse_segment(name) is None and names.parse_part(name) is None:
+        elif names.parse_part(name) is None:
             self.unknown.append(name)
-
-    def _sort(self) -> None:
-        self.files.sort(key=lambda segment: (segment.timeline, segment.first_index))
-        self._by_timeline = {}
-        for segment in self.files:
-            self._by_timeline.setdefault(segment.timeline, []).append(segment)
-
-    def _take_known(
-        self, archived: Iterable[tuple[Timeline, int]], known: Iterable[KnownSegment]
-    ) -> list[tuple[Timeline, int]]:
-        """Add the known segments, and return the others. A remote listing has told the sizes already."""
-        others = dict.fromkeys(archived)
-        for size, scan in known:
-            header = scan.header
-            begin = header.timeline, header.first_index
-            path = f"{self.directory}/{names.segment_name(*begin)}"
-            if begin in others and size_of(self._disk, path) == size:
-                del others[begin]
-                self._scans[path, False] = scan
-                self.files.append(
-                    SegmentFile(path, header.cluster_id, *begin, header.previous, scan.first_time_ns, size)
-                )
-        return list(others)
-
-    def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
-        paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
-        read = sorted(
-            zip(paths, self._prefetcher.each(_read_part, paths), strict=True), key=lambda p: len(p[1])
-        )
-        # Several shutdowns may have archived the same open segment. The longest part includes the others.
-        longest = {names.parse_part(path.rpartition("/")[2]): (path, data) for path, data in read}
-        return dict(sorted(longest.values()))
-
-    def _is_in_segment(self, timeline: Timeline, index: int) -> bool:
-        """Whether a whole segment has this entry. Then a part that begins there was left by wal-receive."""
-        segment = self.last_to_begin(timeline, index)
-        if segment is None or segment.first_index == index:
-            return segment is not None
-        if segment.path not in self._last_indexes:
-            seal = seal_in(_read_end(self._disk, segment.path))
-            self._last_indexes[segment.path] = seal.index if seal else 0
-        return self._last_indexes[segment.path] >= index
-
-    def _look_at_part(self, path: str, data: bytes) -> None:
-        name = path.rpartition("/")[2]
-        begin = names.parse_part(name)
-        assert begin is not None
-        if self._is_in_segment(*begin):
-            return
-        try:
-            self.files.append(_decode_head((data, len(data)), path, *begin))
-        except (Corrupt, FormatTooNew):  # wal-receive was killed before it wrote the header
-            self.unknown.append(name)
-
-    def _look_at_segments(self, directory: str, parsed: Iterable[tuple[Timeline, int] | None]) -> None:
-        wanted = {f"{directory}/{names.segment_name(*one)}": one for one in parsed if one is not None}
-        begins = self._prefetcher.each(_read_begin, wanted)
-        for path, (timeline, first_index), begin in zip(wanted, wanted.values(), begins, strict=True):
-            try:
-                self.files.append(_decode_head(begin, path, timeline, first_index))
-            except (Corrupt, FormatTooNew) as error:
-                self.problems.append(Problem(path, timeline, first_index, error))
 
     def _look_at_history(self, path: str, timeline: Timeline) -> None:
         try:
             found = history_format.decode(read_file(self._disk, path), path)
             if found.timeline != timeline:
                 raise Corrupt(f"{path}: is the history of {found.timeline}")
-        except (Corrupt, FormatTooNew) as error:
+        except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too
             self.problems.append(Problem(path, timeline, 0, error))
-            return
-        self.add_history(found)
+        else:
+            self.add_history(found)
+
+    def _index(self) -> None:
+        self._indexes = {}
+        for timeline, first_index in sorted(self._paths):
+            self._indexes.setdefault(timeline, []).append(first_index)
+
+    def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
+        paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
+        read = zip(paths, self._prefetcher.each(_read_part, paths), strict=True)
+        # Several shutdowns may have archived the same open segment. The longest part includes the others.
+        longest = {_part_key(path): (path, data) for path, data in sorted(read, key=lambda p: len(p[1]))}
+        return dict(sorted(longest.values()))
+
+    def _is_superseded(self, part: str) -> bool:
+        """Whether a complete segment has the first entry of this part."""
+        timeline, index = _part_key(part)
+        segment = self.last_to_begin(timeline, index)
+        if segment is None or segment.first_index == index:
+            return segment is not None
+        seal = self._seal((timeline, segment.first_index))
+        return seal is not None and seal.index >= index
+
+    def _add_part(self, path: str) -> None:
+        key, data = _part_key(path), self._parts[path]
+        try:
+            self._loaded[key] = _decode_head(data, len(data), path, key)
+            self._paths.setdefault(key, []).append(path)
+        except (Corrupt, FormatTooNew):  # its writer was killed before it wrote the header
+            self.unknown.append(path.rpartition("/")[2])
 
 
-def _read_begin(disk: Files, path: str) -> _Begin | Corrupt:
-    """Returns Corrupt for what is not a file, so that the others are still read."""
-    try:
-        file = disk.open(path)
-    except Corrupt as error:
-        return error
+def _part_key(path: str) -> _Key:
+    key = names.parse_part(path.rpartition("/")[2])
+    assert key is not None
+    return key
+
+
+def _read_begin(disk: Files, path: str) -> tuple[bytes, int]:
+    """The headers of a segment and of its first frame, and the size of the file."""
+    file = disk.open(path)
     try:
         return file.pread(SEGMENT_HEADER_BYTES + HEADER_BYTES, 0), file.size()
     finally:
@@ -328,21 +472,22 @@ def _read_part(disk: Files, path: str) -> bytes:
 
 
 def _read_end(disk: Files, path: str) -> bytes:
-    file = disk.open(path)
+    """b"" for what is not a regular file."""
+    try:
+        file = disk.open(path)
+    except Corrupt:
+        return b""
     try:
         return file.pread(SEAL_BYTES_MAX, max(0, file.size() - SEAL_BYTES_MAX))
     finally:
         file.close()
 
 
-def _decode_head(begin: _Begin | Corrupt, path: str, timeline: Timeline, first_index: int) -> SegmentFile:
-    if isinstance(begin, Corrupt):
-        raise begin
-    data, size = begin
+def _decode_head(data: bytes, size: int, path: str, key: _Key) -> SegmentFile:
     if not size:
         raise Corrupt(f"{path}: the file is empty")
     header = segment_format.decode_header(data, path)
-    if (header.timeline, header.first_index) != (timeline, first_index):
+    if (header.timeline, header.first_index) != key:
         raise Corrupt(
             f"{path}: is segment {names.segment_name(header.timeline, header.first_index)} under another name"
         )
@@ -350,7 +495,7 @@ def _decode_head(begin: _Begin | Corrupt, path: str, timeline: Timeline, first_i
         first_time_ns = frame_format.decode_header(data, SEGMENT_HEADER_BYTES).time_ns
     except FrameDamaged:
         first_time_ns = 0
-    return SegmentFile(path, header.cluster_id, timeline, first_index, header.previous, first_time_ns, size)
+    return SegmentFile(path, header.cluster_id, *key, header.previous, first_time_ns, size)
 
 
 def describe_gap(timeline: Timeline, first_index: int, last_index: int) -> str:
@@ -369,7 +514,7 @@ def describe_lost_log(directory: str, snapshot_id: str) -> str:
 
 
 def restore_points(
-    catalog: Catalog, segments: Sequence[SegmentFile]
+    catalog: Catalog, segments: Iterable[SegmentFile]
 ) -> list[tuple[SegmentFile, str, int, int]]:
     """(segment, name, index, time) of every restore point in these segments."""
     return [
@@ -401,17 +546,21 @@ class LogCheck(NamedTuple):
     files_read: int
 
 
-def check_log(catalog: Catalog, *, bodies: bool, since_ns: int = 0) -> LogCheck:
-    """Check the whole archive. With `bodies`, every byte of segments that are newer than `since_ns`."""
+def check_log(
+    catalog: Catalog, *, bodies: bool, since_ns: int = 0, progress: Progress | None = None
+) -> LogCheck:
+    """Check the whole archive. With `bodies`, every byte of the segments that end after `since_ns`.
+
+    Gaps are found from the files themselves, never from a record of what was archived. `progress` counts
+    bytes.
+    """
     ranges: list[LogRange] = []
-    wrong: list[NeumannError] = [problem.error for problem in catalog.problems]
-    wrong += _foreign_files(catalog)
+    wrong: list[NeumannError] = []
     last: LogPoint | None = None
     files_read = 0
-    for segment, following in zip_longest(catalog.files, catalog.files[1:]):
-        is_old = following is not None and ends_before(segment, following, since_ns)
-        files_read += bodies and not is_old
-        read = catalog.scan(segment, bodies=bodies and not is_old)
+    for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
+        files_read += is_read
+        read = catalog.scan(segment, bodies=is_read)
         if read.end is not End.SEALED and not catalog.is_partial(segment):
             wrong.append(Corrupt(read.damage))
         times = read.first_time_ns, read.last_time_ns
@@ -426,22 +575,37 @@ def check_log(catalog: Catalog, *, bodies: bool, since_ns: int = 0) -> LogCheck:
         if before is not None and (last == segment.previous or overlaps):
             ranges[-1] = _join(before, run)
         else:
-            if before is not None:
+            if before is not None and (segment.timeline, before.last_index + 1) not in catalog.cold():
                 wrong.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
             ranges.append(run)
         last = read.last
-    return LogCheck(ranges, wrong, files_read)
+    unusable = [problem.error for problem in catalog.problems]
+    return LogCheck(ranges, [*unusable, *_foreign_files(catalog), *wrong], files_read)
+
+
+def _to_check(
+    catalog: Catalog, bodies: bool, since_ns: int, progress: Progress | None
+) -> Iterator[tuple[SegmentFile, bool]]:
+    """Every usable segment, and whether all its bytes are to be read."""
+    done = total = 0
+    if progress is not None:
+        total = sum(
+            catalog.listed_bytes(t, index) for t in catalog.timelines for index in catalog.first_indexes(t)
+        )
+    for timeline in catalog.timelines:
+        first = catalog.index_at(timeline, since_ns) if bodies else _NO_END
+        for is_read, bounds in ((False, (0, first - 1)), (True, (first, _NO_END))):
+            for segment in catalog.walk(timeline, *bounds, bodies=is_read) if bodies or not is_read else ():
+                yield segment, is_read
+                if progress is not None:
+                    done += catalog.listed_bytes(timeline, segment.first_index)
+                    progress(done, total)
 
 
 def gap(timeline: Timeline, first_index: int, last_index: int) -> NeumannError:
     """The error for entries missing between two files, or for two files that don't fit together."""
     kind = WrongHistory if last_index < first_index else ArchiveGap
     return kind(describe_gap(timeline, first_index, last_index))
-
-
-def ends_before(segment: SegmentFile, following: SegmentFile, time_ns: int) -> bool:
-    """Whether the whole segment is older than this time, as the next segment shows."""
-    return following.timeline == segment.timeline and 0 < following.first_time_ns <= time_ns
 
 
 def exit_code_of(wrong: Sequence[NeumannError]) -> int:
@@ -461,7 +625,7 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
         found.append(WrongHistory(f"files of {len(clusters)} clusters: {' and '.join(clusters)}"))
     damaged = {problem.timeline for problem in catalog.problems if not problem.first_index}
     for timeline in sorted(
-        {segment.timeline for segment in catalog.files} - catalog.histories.keys() - damaged
+        {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - damaged
     ):
         found.append(
             ArchiveGap(
@@ -492,7 +656,6 @@ def log_end(disk: Disk, paths: Paths) -> tuple[int, int]:
     if manifest is None:
         return 0, 0
     catalog = Catalog(disk, paths.wal)
-    ends = [
-        catalog.scan(segment, bodies=False).last for segment in catalog.segments(manifest.history.timeline)
-    ]
-    return max([(manifest.point.term, manifest.point.index), *((end.term, end.index) for end in ends[-1:])])
+    newest = catalog.last_to_begin(manifest.history.timeline)
+    end = catalog.scan(newest, bodies=False).last if newest is not None else manifest.point
+    return max((manifest.point.term, manifest.point.index), (end.term, end.index))

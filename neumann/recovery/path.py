@@ -18,18 +18,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import zip_longest
 from typing import NamedTuple
 
 from neumann.archive.sources import Source
 from neumann.env.doors import Files
-from neumann.errors import ArchiveGap, BadInput, BeyondArchive, Corrupt, NeumannError, NotFound, WrongHistory
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    BeyondArchive,
+    ColdObject,
+    Corrupt,
+    NeumannError,
+    NotFound,
+    Unavailable,
+    WrongHistory,
+)
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History, Seen
 from neumann.format.ids import Configuration, LogPoint, Timeline
 from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.manifest import Archiving, Manifest
 from neumann.format.times import time_text
+from neumann.progress import Progress
 from neumann.recovery import timelines
 from neumann.recovery.catalog import (
     Catalog,
@@ -206,7 +216,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
     """The line of history that the target is on: the one that a person named, or that the rule gives."""
     if timeline:
         return timelines.find_timeline(catalog.histories, timeline)
-    orphans = {segment.timeline for segment in catalog.files} - catalog.histories.keys()
+    orphans = {t for t in catalog.timelines if t not in catalog.histories and catalog.last_to_begin(t)}
     if orphans:
         damaged = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
         if damaged:
@@ -294,13 +304,14 @@ def _named(catalog: Catalog, line: list[Stretch], name: str) -> Position:
     found: list[Position] = []
     names: set[str] = set()
     for number, stretch in enumerate(line):
-        segments = [h for h in catalog.segments(stretch.timeline) if h.first_index <= stretch.fork_index]
+        segments = catalog.walk(stretch.timeline, last=stretch.fork_index)
         for _, point, index, _ in restore_points(catalog, segments):
             if index <= stretch.fork_index:
                 names.add(point)
                 if point == name:
                     found.append((number, index))
     if not found:
+        catalog.require_warm(catalog.cold())
         known = ", ".join(sorted(names)) or "none"
         what = f"the archive has no restore point {name!r}"
         if holes := [str(error) for error in check_log(catalog, bodies=False).wrong]:
@@ -321,9 +332,8 @@ def _last_frame(catalog: Catalog, part: LogPart) -> tuple[SegmentFile, FrameHead
 
 
 def _highest_seen(catalog: Catalog, snapshots: Sequence[Snapshot]) -> Seen:
-    newest = {segment.timeline: segment for segment in catalog.files}
     seen = Seen()
-    for segment in newest.values():
+    for segment in catalog.newest():
         found = catalog.scan(segment, bodies=False)
         seen |= Seen(segment.timeline.counter, found.last.index, found.last.term, found.last_time_ns)
     for snapshot in snapshots:
@@ -383,7 +393,10 @@ def follow_log(
     """
     manifest = snapshot.manifest
     reach = Reach(snapshot.position[0], manifest.point, manifest.time_ns)
-    catalog.prefetch_scans(_likely_segments(catalog, line, snapshot, stop), bodies=bodies)
+    likely = list(_likely_segments(catalog, line, snapshot, stop))
+    if bodies:
+        catalog.require_warm(likely)
+    catalog.prefetch_scans(likely, bodies=bodies)
     while reach.error is None and not reach.complete:
         if stop.position is not None and (reach.number, reach.cursor.index) >= stop.position:
             reach.complete = True
@@ -392,7 +405,7 @@ def follow_log(
             reach.number += 1
             reach.cursor = line[reach.number].base
             reach.next_frame = None
-        elif (segment := _segment_at(catalog, line[reach.number], reach.cursor.index + 1)) is None:
+        elif (segment := _segment_at(catalog, line[reach.number], reach.cursor.index + 1, bodies)) is None:
             _end(catalog, line, stop, reach)
             break
         elif not _add_segment(catalog, line, segment, stop, bodies, reach):
@@ -402,25 +415,23 @@ def follow_log(
 
 def _likely_segments(
     catalog: Catalog, line: Sequence[Stretch], snapshot: Snapshot, stop: Stop
-) -> Iterator[SegmentFile]:
+) -> Iterator[tuple[Timeline, int]]:
     """The segments between snapshot and stop, judged by their names and first times."""
     index = snapshot.manifest.point.index
     last_number, last_index = stop.position or (len(line) - 1, line[-1].fork_index)
     for number in range(snapshot.position[0], last_number + 1):
         stretch = line[number]
-        segments = catalog.segments(stretch.timeline)
         last = min(stretch.fork_index, last_index) if number == last_number else stretch.fork_index
-        for segment, following in zip_longest(segments, segments[1:]):
-            is_behind = following is not None and following.first_index <= index + 1
-            is_late = stop.time_ns is not None and segment.first_time_ns > stop.time_ns
-            if not is_behind and segment.first_index <= last and not is_late:
-                yield segment
+        if stop.time_ns is not None:
+            last = min(last, catalog.index_after(stretch.timeline, stop.time_ns, index + 1) - 1)
+        if index < last:
+            yield from catalog.keys(stretch.timeline, index + 1, last)
         index = 0
 
 
-def _segment_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentFile | None:
-    """The segment that has this entry, or that would have it if it were not damaged."""
-    segment = catalog.last_to_begin(stretch.timeline, index)
+def _segment_at(catalog: Catalog, stretch: Stretch, index: int, bodies: bool = False) -> SegmentFile | None:
+    """The segment that has this entry, or that would have it if it were not corrupt."""
+    segment = catalog.last_to_begin(stretch.timeline, index, bodies=bodies)
     if segment is None:
         return None
     if segment.first_index < index and catalog.scan(segment, bodies=False).last.index < index:
@@ -507,9 +518,9 @@ def _end(catalog: Catalog, line: Sequence[Stretch], stop: Stop, reach: Reach) ->
         return
     problem = catalog.problem_at(stretch.timeline, wanted)
     broken = _broken_at(catalog, stretch, wanted)
-    later = [h.first_index for h in catalog.segments(stretch.timeline) if h.first_index > wanted]
-    later += [p.first_index for p in catalog.problems if p.timeline == stretch.timeline]
-    later = [first for first in later if wanted < first <= stretch.fork_index]
+    later = [
+        first for first in catalog.first_indexes(stretch.timeline) if wanted < first <= stretch.fork_index
+    ]
     is_last = reach.number + 1 == len(line)
     if problem is not None:
         reach.error = problem.error
@@ -517,12 +528,22 @@ def _end(catalog: Catalog, line: Sequence[Stretch], stop: Stop, reach: Reach) ->
             problem.error.remedy = f"what is before it can be reached: --until-index {reach.cursor.index}"
     elif broken is not None:
         _end_damaged(broken, stop, reach)
+    elif (stretch.timeline, wanted) in catalog.cold():
+        reach.error = _cold_error(catalog, (stretch.timeline, wanted))
     elif later:
         reach.error = ArchiveGap(describe_gap(stretch.timeline, wanted, min(later) - 1))
     elif not is_last:
         reach.error = ArchiveGap(describe_gap(stretch.timeline, wanted, stretch.fork_index))
     else:
         reach.complete = stop == Stop()
+
+
+def _cold_error(catalog: Catalog, segment: tuple[Timeline, int]) -> NeumannError:
+    try:
+        catalog.require_warm([segment])
+    except ColdObject as error:
+        return error
+    return Unavailable("a segment has just been thawed", remedy="run the command again")
 
 
 def _end_damaged(found: SegmentScan, stop: Stop, reach: Reach) -> None:
@@ -557,7 +578,7 @@ def _find_next_frame(catalog: Catalog, line: Sequence[Stretch], reach: Reach) ->
     """Find the first frame after a cut at the end of a segment or of the snapshot."""
     if reach.next_frame is not None:
         return
-    segment = _segment_at(catalog, line[reach.number], reach.cursor.index + 1)
+    segment = _segment_at(catalog, line[reach.number], reach.cursor.index + 1, bodies=True)
     if segment is None:
         return
     behind = [h for h in catalog.headers(segment) if h.last_index > reach.cursor.index]
@@ -573,6 +594,7 @@ def survey(
     since_ns: int = 0,
     running: str = "",
     catalog: Catalog | None = None,
+    progress: Progress | None = None,
 ) -> Survey:
     """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
 
@@ -583,10 +605,10 @@ def survey(
     snapshots, notes = snapshots_in(disk, source.snapshot_directory)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
-    log = check_log(catalog, bodies=bodies, since_ns=since_ns)
+    log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
     lost = _lost_log(source, catalog, snapshots)
     own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
-        segment.timeline for segment in catalog.files
+        segment.timeline for segment in catalog.newest()
     }
     snapshots += empty_snapshots(catalog, snapshots, 1)
     lines, latest, refused = timelines.lines_in(catalog), None, lost
@@ -664,9 +686,7 @@ def empty_snapshots(catalog: Catalog, snapshots: Sequence[Snapshot], block_bytes
     return [
         Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty beginning")
         for first, cluster_id in roots.items()
-        if not snapshots
-        or catalog.problem_at(first.timeline, 1)
-        or any(segment.first_index == 1 for segment in catalog.segments(first.timeline))
+        if not snapshots or 1 in catalog.first_indexes(first.timeline)[:1]
     ]
 
 

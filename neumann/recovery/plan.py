@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, pairwise, starmap
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 from neumann.archive import sources
-from neumann.backends.prefetch import Prefetcher, parallel_reads
+from neumann.backends.prefetch import Prefetcher
+from neumann.backends.router import parallel_reads
 from neumann.env.doors import Disk, Env, Files
 from neumann.errors import (
     ArchiveGap,
@@ -31,7 +32,7 @@ from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
 from neumann.recovery import swap, timelines
 from neumann.recovery.adopt import seen_on_disk
-from neumann.recovery.catalog import Catalog, describe_lost_log
+from neumann.recovery.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.recovery.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
 from neumann.recovery.replay import (
     check_tables,
@@ -79,6 +80,8 @@ class Request:
     jobs: int = 0
     protect: str = ""
     """`[backup] protect` of the node that is restored."""
+    known: Sequence[KnownSegment] = field(default=(), repr=False)
+    """What a cache says about the archive's segments."""
 
     @property
     def root(self) -> str:
@@ -165,8 +168,9 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     source = sources.source(
         files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
     )
-    catalog = Catalog(files, source.wal_directory, sources.tail(files, request.include_tail), prefetcher)
-    notes: list[str] = [f"{problem.error}" for problem in catalog.problems]
+    tail = sources.tail(files, request.include_tail)
+    catalog = Catalog(files, source.wal_directory, tail, prefetcher, request.known, for_replay=True)
+    notes: list[str] = []
     snapshots, unused = snapshots_in(files, source.snapshot_directory)
     notes += unused
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
@@ -196,6 +200,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
         notes += _notes_on_running(catalog, path)
     if not catalog.tail:
         notes += _notes_on_local_log(disk, Paths(request.data_dir), path)
+    notes += [str(problem.error) for problem in catalog.problems]
     needed = path.log_bytes + _copied_bytes(env, request, path)
     paths = Paths(request.root)
     free = disk.free_bytes(_existing_parent(env, request.root))
@@ -207,8 +212,7 @@ def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
     """RefusedByState if this machine's clock is behind the clocks of the cluster at the end of the archive.
     The new timeline would seem older than writes that it leaves out, so the old nodes would not give way to
     it (node/lines.py)."""
-    newest = {segment.timeline: segment.first_index for segment in catalog.files}
-    seals = chain.from_iterable(starmap(catalog.seals, newest.items()))
+    seals = chain.from_iterable(catalog.seals(one.timeline, one.first_index) for one in catalog.newest())
     clocks = [seal.clock_ns for seal in seals if seal.error_ns <= TIME_ERROR_MAX_NS]
     if (newest_ns := max(clocks, default=0)) > now_ns + TIME_ERROR_MAX_NS:
         raise RefusedByState(
@@ -383,10 +387,10 @@ def _notes_on_local_log(disk: Disk, paths: Paths, path: RecoveryPath) -> list[st
     history = path.cut.history
     try:
         own = Catalog(disk, paths.wal)
-        newest = [h for h in own.segments(history.timeline) if h.cluster_id == history.cluster_id][-1:]
-        if not newest or not timelines.has_writes(own, history.timeline, after_index=path.cut.index):
+        newest = own.last_to_begin(history.timeline)
+        if newest is None or not timelines.has_writes(own, history.timeline, after_index=path.cut.index):
             return []
-        end = own.scan(newest[0], bodies=False).last.index
+        end = own.scan(newest, bodies=False).last.index
     except (NeumannError, OSError) as error:
         return [f"the log in {paths.wal} can't be read, and may go on behind index {path.cut.index}: {error}"]
     return [

@@ -22,6 +22,7 @@ from itertools import islice
 from operator import ge
 from typing import Any, NamedTuple
 
+from neumann.backends.router import require_warm
 from neumann.env import helpers
 from neumann.env.doors import Disk, Files
 from neumann.env.files import size_of
@@ -241,8 +242,10 @@ def _cut_inside(
 def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
     """Read every table of a snapshot. Corrupt if one does not match the manifest, FileNotFoundError if one is
     missing."""
-    for ref in manifest.tables:
-        Table(files, table_path(files, directory, ref.digest), ref).check()
+    paths = {ref: table_path(files, directory, ref.digest) for ref in manifest.tables}
+    require_warm(files, paths.values())
+    for ref, path in paths.items():
+        Table(files, path, ref).check()
 
 
 def copy_tables(

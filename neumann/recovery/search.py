@@ -7,18 +7,18 @@ it is marked. What can't be read is reported, so an incomplete search never look
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from neumann.errors import Corrupt, NeumannError
+from neumann.errors import ColdObject, Corrupt, NeumannError
 from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.recovery.catalog import Catalog, SegmentFile, ends_before, gap
+from neumann.recovery.catalog import Catalog, SegmentFile, gap
 from neumann.snapshot.segment_file import End
 
 OPERATIONS = {"put": PUT, "delete": DELETE}
+_NO_END = 1 << 64
 _NAMES = {number: name for name, number in OPERATIONS.items()}
 
 
@@ -50,19 +50,31 @@ class Entry(NamedTuple):
 def search(catalog: Catalog, query: Query, wrong: list[NeumannError]) -> Iterator[Entry]:
     """The matching entries, oldest first in each timeline. Adds to `wrong` what could not be read."""
     assert query.op is None or query.op in OPERATIONS
-    wrong += [problem.error for problem in catalog.problems]
-    last: tuple[Timeline, LogPoint] | None = None
-    for segment, following in zip_longest(catalog.files, catalog.files[1:]):
-        is_later = 0 < query.to_ns < segment.first_time_ns
-        if is_later or (following is not None and ends_before(segment, following, query.from_ns)):
-            last = None
-            continue
+    for timeline in catalog.timelines:
+        yield from _in_timeline(catalog, timeline, query, wrong)
+    wrong += [problem.error for problem in catalog.problems if problem.error not in wrong]
+
+
+def _in_timeline(
+    catalog: Catalog, timeline: Timeline, query: Query, wrong: list[NeumannError]
+) -> Iterator[Entry]:
+    first = catalog.index_at(timeline, query.from_ns)
+    end = catalog.index_after(timeline, query.to_ns) if query.to_ns else _NO_END
+    try:
+        catalog.require_warm(catalog.keys(timeline, first, end - 1))
+    except ColdObject as error:
+        wrong.append(error)
+    last: LogPoint | None = None
+    for segment in catalog.walk(timeline, first, end - 1, bodies=True):
+        wrong += [problem.error for problem in catalog.problems if problem.error not in wrong]
+        if 0 < query.to_ns < segment.first_time_ns:
+            return
         read = catalog.scan(segment, bodies=True)
-        if last is not None and last[0] == segment.timeline and last[1] != segment.previous:
-            wrong.append(gap(segment.timeline, last[1].index + 1, segment.first_index - 1))
+        if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
+            wrong.append(gap(timeline, last.index + 1, segment.first_index - 1))
         if read.end is not End.SEALED and not catalog.is_partial(segment):
             wrong.append(Corrupt(read.damage))
-        last = segment.timeline, read.last
+        last = read.last
         yield from _in_segment(catalog, segment, read.last.index, query)
 
 

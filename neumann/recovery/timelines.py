@@ -109,7 +109,7 @@ def lines_in(catalog: Catalog) -> list[Line]:
 
 def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
     """When this timeline gave way to another one, None if it has not. Clients write nothing after that."""
-    for segment in reversed(catalog.segments(timeline)):
+    for segment in catalog.newest_first(timeline):
         found = catalog.scan(segment, bodies=False)
         if found.ended_ns is not None or found.entries:
             return found.ended_ns
@@ -230,12 +230,16 @@ def has_writes(
 ) -> bool:
     """Whether a client wrote on this timeline within these bounds. The lower ones are exclusive. Only what
     the archive has, and can be read, counts."""
-    for segment in reversed(catalog.segments(timeline)):
-        if segment.first_time_ns > until_ns or segment.first_index > until_index:
-            continue
+    last = until_index
+    if until_ns < _FOREVER_NS:
+        last = min(last, catalog.index_after(timeline, until_ns) - 1)
+    for segment in catalog.newest_first(timeline, last):
         found = catalog.scan(segment, bodies=False)
         if found.last_time_ns and (found.last.index <= after_index or found.last_time_ns <= after_ns):
             return False
+        is_within = after_index < segment.first_index and found.last.index <= until_index
+        if found.entries and is_within and after_ns < found.first_time_ns <= found.last_time_ns <= until_ns:
+            return True  # without a read, which a segment in cold storage would refuse
         if found.entries and any(
             header.kind is Kind.DATA
             and header.last_index > after_index

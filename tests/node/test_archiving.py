@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from neumann.archive import archiver
 from neumann.archive.read_back import read_back
 from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
 from neumann.errors import (
     ArchiveGap,
     BackPressure,
@@ -65,19 +67,19 @@ async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Pa
         again = await node.archive_check(10.0)
     assert done["archived_through"] >= done["index"] and again["name"] != done["name"]
     directory, cluster_id = str(archive_in(tmp_path)), bytes.fromhex(done["cluster_id"])
-    found = read_back(RealDisk(), directory, done["file"], done["name"], cluster_id)
+    found = read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
     path = Path(found.path)
     assert found.bytes == path.stat().st_size
     with pytest.raises(WrongHistory, match="does not hold"):
-        read_back(RealDisk(), directory, done["file"], again["name"], cluster_id)
+        read_back(partial(read_file, RealDisk()), directory, done["file"], again["name"], cluster_id)
     with pytest.raises(WrongHistory, match="is of cluster"):
-        read_back(RealDisk(), directory, done["file"], done["name"], b"x" * 16)
+        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], b"x" * 16)
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(Corrupt, match="ended with 0"):
-        read_back(RealDisk(), directory, done["file"], done["name"], cluster_id)
+        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
     path.unlink()
     with pytest.raises(ArchiveGap, match="is not there"):
-        read_back(RealDisk(), directory, done["file"], done["name"], cluster_id)
+        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
 
 
 async def test_archive_check_of_a_failing_archive_says_why(tmp_path: Path) -> None:
