@@ -45,6 +45,7 @@ class Call:
     quiet: bool
     key_option: str | None = None
     """--encryption-key-file, on the commands that have it."""
+    node_dir: str | None = None
 
     @property
     def as_json(self) -> bool:
@@ -61,10 +62,14 @@ class Call:
 
     @cached_property
     def node(self) -> Endpoint:
-        """The node to ask: --admin, else the configured one, else the one at the default port here."""
-        from neumann.env.endpoint import Endpoint
+        """The node to ask: --admin, else that of --data-dir, else the configured one or the default port."""
+        from neumann.env.endpoint import Endpoint, LocalEndpoint
 
         url = self.admin
+        if url is None and self.node_dir is not None:
+            directory = settings.absolute(self.node_dir)
+            if self.config is None or self.config.node.data_dir != directory or _is_shared(directory):
+                return LocalEndpoint(directory, timeout_s=self.timeout_s)
         if url is None:
             host, port = split_address(self._here[0])
             host = _WILDCARDS.get(host, host)
@@ -155,6 +160,12 @@ class Call:
         click.confirm(question, abort=True, err=True)
 
 
+def _is_shared(data_dir: str) -> bool:
+    from neumann.env import local
+
+    return bool(local.socket_address(settings.absolute(data_dir)))
+
+
 def _read_token(path: str) -> str:
     from neumann.env.tokens import parse_token
 
@@ -202,6 +213,12 @@ key_option = click.option(
 )
 
 
+_NODE_DIR = click.option(
+    "--data-dir", "node_dir", metavar="DIR", help="Ask the embedded store that runs in DIR."
+)
+"""For commands without a --data-dir of their own."""
+
+
 class _Verb(click.Command):
     """A command for which `-5` is a value and no option."""
 
@@ -230,12 +247,17 @@ def verb(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click
     """Make a function of (Call, own options) a command with the common options, under one or more names."""
 
     def make(function: Callable[..., None]) -> list[click.Command]:
+        has_data_dir = any(one.name == "data_dir" for one in getattr(function, "__click_params__", ()))
+
         @functools.wraps(function)
         def run(**options: Any) -> None:
+            if has_data_dir:  # it works on the files, unless a node process runs there
+                given = options["data_dir"]
+                options["node_dir"] = given if given and _is_shared(given) else None
             common = {field.name: options.pop(field.name, None) for field in fields(Call)}
             function(Call(**common), **options)
 
-        for option in reversed(_COMMON):
+        for option in reversed(_COMMON if has_data_dir else (*_COMMON, _NODE_DIR)):
             run = option(run)
         command = click.command(name, cls=_Verb)(run)
         others = [

@@ -215,7 +215,7 @@ def ask_cluster(call: Call) -> ClusterView:
     """What the configured node knows about its archive: from its status, or else from its data directory."""
     from neumann.recovery.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
 
-    if call.admin is None and call.config is None:
+    if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
     try:
         status = replace(call, timeout_s=min(call.timeout_s, _ASK_TIMEOUT_S)).node.get("/admin/status").body

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
+from neumann.env import local
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.rpc import error_from_wire
 
@@ -193,3 +194,25 @@ class Endpoint:
             )
         detail = {**(body.get("detail") or {}), "remedy": body.get("remedy", "")}
         raise error_from_wire([body["code"], body.get("error", ""), detail])
+
+
+class LocalEndpoint(Endpoint):
+    """The same API on the Unix socket of an embedded store's node process."""
+
+    def __init__(self, data_dir: str, *, timeout_s: float) -> None:
+        super().__init__("localhost", timeout_s=timeout_s)
+        self.url = local.SCHEME + data_dir
+        self._data_dir = data_dir
+
+    def _connect(self) -> http.client.HTTPConnection:
+        connection = http.client.HTTPConnection(self._host)
+        try:
+            connection.sock = local.connect(self._data_dir, local.HTTP)
+        except OSError as error:
+            raise Unavailable(
+                f"no node process is running in {self._data_dir}: {error.strerror}",
+                remedy="run this as the user of an application that has the store open with shared=True; "
+                "--admin URL names a server",
+            ) from error
+        connection.sock.settimeout(self._timeout_s + _GRACE_S)
+        return connection

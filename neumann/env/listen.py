@@ -38,7 +38,7 @@ class Listener:
         rejected: Callable[[str, OSError], None] = lambda host, error: None,
     ) -> None:
         self._rejected = rejected
-        self._make = make
+        self.make = make
         self._tls = tls
         self._sockets: list[socket.socket] = []
         self._places = min(max(connections_max // 8, _PLACES_MIN), _PLACES_MAX)
@@ -116,7 +116,7 @@ class Listener:
                         self._rejected(host, ConnectionError("the client does not use TLS"))
                     return
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    self._make, accepted, ssl=certificates.server if is_encrypted else None
+                    self.make, accepted, ssl=certificates.server if is_encrypted else None
                 )
         except ssl.SSLError as error:
             accepted.close()

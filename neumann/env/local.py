@@ -2,6 +2,7 @@
 
 <data_dir>/.run/    mode 0700, which is the only credential; older releases ignore hidden names
   rpc               socket: the client protocol
+  http              socket: the HTTP API, for neumann-admin
   control           socket: applications attach and detach (env/attachment.py)
   node.lock         held by the node process for its lifetime
   start.lock        held by the application that starts or replaces the node process
@@ -17,7 +18,8 @@ from collections.abc import Iterator
 
 from neumann.errors import ConfigError
 
-RPC, CONTROL, NODE_LOCK, START_LOCK, STDERR = "rpc", "control", "node.lock", "start.lock", "stderr"
+RPC, HTTP, CONTROL = "rpc", "http", "control"
+NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
 StrPath = str | os.PathLike[str]
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""

@@ -231,7 +231,7 @@ def refusal(caller: Caller, role: str, what: str) -> Unauthorized:
 def host_of(transport: asyncio.BaseTransport | None) -> str:
     """The address of the other end, without its port."""
     peer = transport.get_extra_info("peername") if transport is not None else None
-    return str(peer[0]) if peer else "a client that has gone"
+    return str(peer[0]) if peer else "a client that has gone" if peer is None else "the local socket"
 
 
 def _read(files: Files, key: str, path: str) -> str:

@@ -20,6 +20,7 @@ from neumann.node.inputs import Inputs, timeout
 from neumann.node.node import Node
 from neumann.replica.answers import End, end_all
 from neumann.server import connections, openapi
+from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
@@ -99,6 +100,8 @@ class AdminServer:
     """A listening server."""
 
     def __init__(self, routes: Routes, connections: Connections, listening: Listener, *ends: End) -> None:
+        self.accept = listening.make
+        """The protocol of a new connection."""
         self.routes = routes
         self.connections = connections
         self._listening = listening
@@ -110,8 +113,12 @@ class AdminServer:
         await end_all(*self._ends)
 
 
-async def serve(node: Node, config: Config, reload: Reload | None = None) -> AdminServer:
-    """Listen on `node.admin_listen`. InUse if the port is taken, ConfigError for a bad token file."""
+async def serve(
+    node: Node, config: Config, reload: Reload | None = None, *, is_local: bool = False
+) -> AdminServer:
+    """Listen on `node.admin_listen`. InUse if the port is taken, ConfigError for a bad token file.
+
+    With `is_local` it opens no port and requires no credentials: the caller connects a Unix socket."""
     counters = HttpCounters()
     reload = reload or Reload(node, config)
     query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
@@ -120,7 +127,7 @@ async def serve(node: Node, config: Config, reload: Reload | None = None) -> Adm
     owners = (KvRoutes(node), query, admin, OperationRoutes(node), backups, snapshots, PageRoutes())
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
     routes, limits = Routes(*owners), Connections(config.limits.connections_max)
-    dispatch = Dispatch(node, reload.access, routes, counters, limits)
+    dispatch = Dispatch(node, Access() if is_local else reload.access, routes, counters, limits)
     general = web.Server(
         General(dispatch).handle,
         access_log=None,
@@ -146,7 +153,8 @@ async def serve(node: Node, config: Config, reload: Reload | None = None) -> Adm
     )
     server = AdminServer(routes, limits, listener, *ends)
     try:
-        await listener.open(config.node.admin_listen)
+        if not is_local:
+            await listener.open(config.node.admin_listen)
     except OSError as error:
         await server.close()
         if error.errno == errno.EADDRINUSE:

@@ -455,7 +455,7 @@ class _LocalConnection(_Connection):
     """Needs no token and no TLS: a process that can open the socket can also read and write the files."""
 
     def authorize(self) -> None:
-        self._caller, self._host = OWNER, "the local socket"
+        self._caller = OWNER
         self._methods = methods_for(OWNER.may)
 
     def _greet(self, params: Sequence[Any]) -> None:

@@ -7,6 +7,7 @@ options.py   the arguments of `neumann.open`, validated
 store.py     `SharedStore`: a client of the node process, over a Unix socket
 process.py   the node process
 control.py   its attached applications
+admin_socket.py   its HTTP API, for neumann-admin
 
 env/attachment.py starts and supervises the process, and env/local.py has its files.
 """

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import sys
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any, NoReturn
 
 import msgpack
@@ -16,10 +17,12 @@ from neumann.config import Config
 from neumann.embedded import explain_lock
 from neumann.env import daemon, local
 from neumann.env.attachment import FAILED, READY, STARTING, WAITING
+from neumann.env.lane import RealLane
 from neumann.errors import InUse, NeumannError, RefusedByState, StorageFailed, Unavailable
 from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
 from neumann.server.running import Running, running
+from neumann.shared.admin_socket import serve_admin_socket
 from neumann.shared.control import Applications
 from neumann.shared.options import config_of
 
@@ -36,7 +39,7 @@ def main(control_fd: int, lock_fd: int) -> NoReturn:
 
 
 async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> None:
-    identity, rank, data_dir, node_id, settings, _ = request
+    identity, rank, data_dir, node_id, settings, restore_if_missing = request
     applications = Applications(identity, tuple(rank))
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
     daemon.on_stop_signals(applications.stop.set)
@@ -49,13 +52,17 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> None:
         await _unless_stopped(applications, applications.first_attached.wait())
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
         if not await _run(config, applications, heartbeat):
-            raise _empty_beside_backups(config)
+            if not restore_if_missing:
+                raise _empty_beside_backups(config)
+            await _unless_stopped(applications, RealLane("restore").run(partial(_restore, config)))
+            if not await _run(config, applications, heartbeat):
+                raise _empty_beside_backups(config)
     except Exception as error:
         applications.stop.set()
         applications.announce(FAILED, error_to_wire(_as_ours(error)))
     heartbeat.cancel()
-    local.remove(data_dir, local.RPC)
-    local.remove(data_dir, local.CONTROL)
+    for name in (local.RPC, local.HTTP, local.CONTROL):
+        local.remove(data_dir, name)
     await applications.flush_connections()
     daemon.exit_now()
 
@@ -110,12 +117,21 @@ async def _serve(server: Running, applications: Applications) -> None:
     loop = asyncio.get_running_loop()
     listening = local.listen(server.node.config.node.data_dir, local.RPC)
     rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
-    reporting = loop.create_task(_report_readiness(server.node, applications))
+    tasks = [loop.create_task(_report_readiness(server.node, applications))]
+    tasks.append(loop.create_task(serve_admin_socket(server)))
+    for task in tasks:  # they end only with an error
+        task.add_done_callback(lambda ended: ended.cancelled() or server.node.host.fail(_error_of(ended)))
     try:
         await server.until(applications.stop)
     finally:
-        reporting.cancel()
         rpc_server.close()
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+def _error_of(task: asyncio.Task[None]) -> BaseException:
+    return task.exception() or NeumannError(f"{task.get_coro()} has ended")
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:
@@ -155,6 +171,15 @@ async def _promote_last_learner(node: Node) -> None:
         for learner in filter(replica.membership.has_caught_up, configuration.learners[:1]):
             with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
                 await node.member_promote(learner)
+
+
+def _restore(config: Config) -> None:
+    from neumann.repository import Repository
+
+    own, backup = config.node, config.backup
+    log.warning("%s is empty: restoring the latest state from %s", own.data_dir, backup.protect)
+    repository = Repository(backup.protect, encryption_key_file=backup.encryption_key_file)
+    repository.restore(own.data_dir, until="latest", node_id=own.id)
 
 
 def _empty_beside_backups(config: Config) -> NeumannError:

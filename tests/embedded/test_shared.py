@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import logging
 import os
 import signal
@@ -21,7 +22,8 @@ from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge,
 from tests.embedded.apps import App, cluster_settings, is_running, node_pid, until
 from tests.embedded.test_in_process import run
 from tests.ports import free_ports
-from tests.procedures.cluster import Cluster
+from tests.procedures.cluster import BIN, Cluster
+from tests.procedures.cluster import run as run_command
 
 COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
 
@@ -309,3 +311,27 @@ def test_without_the_modules_that_windows_lacks(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with neumann.sync.open(tmp_path, listen=address):
         assert run(LIKE_WINDOWS, address).stdout == "1\nneumann.open needs Linux or macOS\n"
+
+
+def admin(*words):
+    return run_command([BIN / "neumann-admin", *words])
+
+
+def test_neumann_admin_reaches_a_store_without_a_port(tmp_path):
+    data = tmp_path / "data"
+    with neumann.sync.open(data, shared=True) as db:
+        db.put("t", "k", {"n": 1})
+        assert (
+            json.loads(admin("--data-dir", data, "cluster-status", "--format=json").out)["leader"]
+            == "embedded"
+        )
+        assert (
+            admin("put", "t", "other", "2", "--data-dir", data).code == 0 and db.get("t", "other").value == 2
+        )
+        counted = admin("query", "SELECT count(*) FROM t", "--data-dir", data, "--format=json")
+        assert json.loads(counted.out)["rows"] == [[2]]
+        (tmp_path / "repo").mkdir()
+        assert admin("backup-create", "--data-dir", data, "--repo", tmp_path / "repo").code == 0
+    assert admin("cluster-status", "--data-dir", data).code == Unavailable.exit_code
+    with neumann.Repository(tmp_path / "repo").open_at(until="latest") as past:
+        assert past.get("t", "other").value == 2

@@ -33,7 +33,9 @@ from neumann.transfer.sources import Source
 )
 @click.option("--raw", is_flag=True, help="CSV: do not escape text that starts with = + - or @.")
 @click.option("--output", "path", metavar="FILE", help="Write to FILE, with mode 0640 or stricter.")
-@click.option("--data-dir", metavar="DIR", help="Read the newest snapshot in this directory.")
+@click.option(
+    "--data-dir", metavar="DIR", help="Read the embedded store that runs in DIR, or else its newest snapshot."
+)
 @click.option("--snapshot", metavar="DIR", help="Read this snapshot.")
 @archive_options
 @target_options
@@ -85,6 +87,6 @@ def _for_terminal(line: str) -> str:
 def _source(
     call: Call, *, data_dir: str | None, snapshot: str | None, archive: ArchiveOptions, target: TargetOptions
 ) -> Source:
-    if data_dir is None and snapshot is None and not archive.is_given and not target.is_given:
+    if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
         return NodeRows(call)
     return open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot).source()

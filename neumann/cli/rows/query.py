@@ -23,7 +23,7 @@ _Body = dict[str, Any]
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @click.option("--rows-max", type=click.IntRange(1), metavar="N", help="Fail if there are more rows.")
 @click.option(
-    "--data-dir", metavar="DIR", help="Read the newest snapshot in this directory, without a server."
+    "--data-dir", metavar="DIR", help="Read the embedded store that runs in DIR, or else its newest snapshot."
 )
 @click.option("--snapshot", metavar="DIR", help="Read this snapshot, without a server.")
 @archive_options
@@ -43,7 +43,7 @@ def query(
     Each row has the columns key, revision and time, and one for each field of its value. A value that is not
     a map is in the column value. For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
-    if data_dir is None and snapshot is None and not archive.is_given and not target.is_given:
+    if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
         asked = {"sql": sql, "stale": stale, "rows_max": rows_max}
         body = call.node.post("/query", asked).body
     else:
