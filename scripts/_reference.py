@@ -222,8 +222,8 @@ def _toml(value: object, facts: Mapping[str, Any]) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if facts["duration"]:
-        assert value == 86_400.0, "the only default so far"
-        return '"1d"'
+        assert isinstance(value, float)
+        return f'"{value / 86_400:g}d"' if value >= 86_400 else f'"{value:g}s"'
     if facts["size"] and isinstance(value, int):
         for unit, name in ((1 << 20, "MiB"), (1 << 10, "KiB")):
             if value and value % unit == 0:
