@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
+from neumann.client.rows import Check, Delete, Extend, Operation, Put, Row, batch_of
 from neumann.client.watch import Watchable
 from neumann.errors import (
     BackPressure,
@@ -61,7 +61,9 @@ class Contender:
         self._ticket = ""
         self._writing: asyncio.Task[int] | None = None
         self._may_hold = False
-        self._stalled = "", 0.0
+        self._revision = 0  # of the ticket
+        self._renew_s = 0.0
+        self._since = 0  # an index from before the rows were last read
 
     async def acquire(self, *, wait: bool) -> int | None:
         """Write the lock's row and return its revision. None if that would need a wait and `wait` is false.
@@ -90,31 +92,55 @@ class Contender:
             await persist(self._undo, self._name, self._ttl)
 
     async def _wait_in_line(self, poll_s: float) -> int:
-        since, renew_s = await self._enqueue(), self._loop.time() + self._ttl / 3
+        self._since = await self._enqueue()
         while True:
             before, onward, lock = await self._look()
             keys = [row.key for row in onward]
-            if not before and lock is None:
-                done = removal(LOCK_QUEUE_TABLE, self._ticket)
-                if self._flag in keys and {*keys} <= {self._ticket, self._flag}:
-                    done += removal(LOCK_QUEUE_TABLE, self._flag, onward[-1].revision)
-                with suppress(ConditionFailed):
-                    return await self._write([self._take, *done])
+            if before or lock is not None:
+                if len(keys) < 2 or keys[0] != self._ticket:  # the ticket or the flag is gone
+                    self._renew_s = 0.0
+                awaited = (LOCK_QUEUE_TABLE, before[0].key) if before else (LOCK_TABLE, self._name)
+                await self._wait_for(*awaited, poll_s)
                 continue
-            if len(keys) < 2 or keys[0] != self._ticket or self._loop.time() >= renew_s:
-                with suppress(Paused, Unavailable, OutcomeUnknown):  # it can be written again later
+            done = removal(LOCK_QUEUE_TABLE, self._ticket)
+            if self._flag in keys and {*keys} <= {self._ticket, self._flag}:
+                done += removal(LOCK_QUEUE_TABLE, self._flag, onward[-1].revision)
+            with suppress(ConditionFailed):
+                return await self._write([self._take, *done])
+
+    async def _wait_for(self, table: str, key: str, poll_s: float) -> None:
+        """Wait until the row is deleted. Every waiter runs this loop, so it scans only if the queue
+        stalls."""
+        free_at, check_s = 0, self._loop.time() + poll_s
+        while True:
+            if self._loop.time() >= self._renew_s:
+                with suppress(Paused, Unavailable, OutcomeUnknown):  # an expired ticket is written again
                     await self._enqueue()
-                renew_s = self._loop.time() + self._ttl / 3
-            if lock is None:
-                await self._evict_stalled()
-            table, key = (LOCK_QUEUE_TABLE, before[0].key) if before else (LOCK_TABLE, self._name)
-            since = await self._until_deleted(table, key, since, min(renew_s, self._loop.time() + poll_s))
+            if await self._is_deleted(table, key, min(self._renew_s, check_s)):
+                return
+            if self._loop.time() >= check_s:
+                if table == LOCK_TABLE or await self._store.get(LOCK_TABLE, self._name) is not None:
+                    free_at = 0
+                else:
+                    if free_at and await self._stayed_free(free_at):
+                        await self._evict_first()
+                    free_at = self._since
+                check_s = self._loop.time() + poll_s
 
     async def _enqueue(self) -> int:
-        keys = self._ticket, self._flag
-        return await self._write(
-            [Put(LOCK_QUEUE_TABLE, key, self._name, expires_in=self._ttl) for key in keys]
-        )
+        """Write or renew the ticket, and return its revision. A renewal does not wake the next waiter."""
+        flag = Put(LOCK_QUEUE_TABLE, self._flag, self._name, expires_in=self._ttl)
+        try:
+            if self._revision:
+                with suppress(ConditionFailed):
+                    await self._write(
+                        [Extend(LOCK_QUEUE_TABLE, self._ticket, self._revision, self._ttl), flag]
+                    )
+                    return self._revision
+            self._revision = await self._write([flag._replace(key=self._ticket), flag])
+            return self._revision
+        finally:
+            self._renew_s = self._loop.time() + self._ttl / 3
 
     async def _look(self) -> tuple[list[Row], list[Row], Row | None]:
         """The ticket before this one, the two rows from this one on, and the lock."""
@@ -131,31 +157,36 @@ class Contender:
         )
         return [row async for row in rows]
 
-    async def _evict_stalled(self) -> None:
-        """The lock is free. Delete the first ticket if it was first already when that was seen a while
-        ago."""
-        for first in await self._scan(1, stop=self._ticket):
-            key, seen_s = self._stalled
-            if key != first.key:
-                self._stalled = first.key, self._loop.time()
-            elif self._loop.time() - seen_s >= _STALL_S:
-                self._stalled = "", 0.0
-                with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
-                    await self._write(removal(LOCK_QUEUE_TABLE, key, first.revision))
-
-    async def _until_deleted(self, table: str, key: str, since: int, deadline_s: float) -> int:
-        """Wait until the row is deleted after index `since`, or until the deadline. Returns the index
-        reached."""
+    async def _is_deleted(self, table: str, key: str, deadline_s: float) -> bool:
+        """Watch the row until the deadline."""
         try:
             while (wait_s := deadline_s - self._loop.time()) > 0:
-                changes, since = await self._store._changes(table, key, since, wait_s)
+                changes, self._since = await self._store._changes(table, key, self._since, wait_s)
                 if any(changed == key and value is None for changed, value, *_ in changes):
-                    break
-        except Compacted:
-            return await self._store.index()
+                    return True
+            return False
         except BackPressure:  # the node has too many watchers: poll
-            await asyncio.sleep(min(wait_s, 1.0))
-        return since
+            await asyncio.sleep(wait_s)
+        except Compacted:
+            pass  # the read below tells
+        self._since = await self._store.index()
+        return await self._store.get(table, key) is None
+
+    async def _stayed_free(self, since: int) -> bool:
+        """Whether no client has taken the lock after that index. False if that is unknown."""
+        try:
+            while since < self._since:
+                changes, since = await self._store._changes(LOCK_TABLE, self._name, since, 0.0)
+                if any(changed == self._name for changed, *_ in changes):
+                    return False
+        except (BackPressure, Compacted):
+            return False
+        return True
+
+    async def _evict_first(self) -> None:
+        for first in await self._scan(1, stop=self._ticket):
+            with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
+                await self._write(removal(LOCK_QUEUE_TABLE, first.key, first.revision))
 
     async def _write(self, operations: Sequence[Operation]) -> int:
         """Commit a batch. If the caller is cancelled, the write continues, so `withdraw` learns its

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -169,3 +170,18 @@ async def test_invalid_arguments_write_nothing(tmp_path, given):
             async with db.lock(**{"name": "job", **given}):
                 pytest.fail("the block ran")
         assert await db.tables() == []
+
+
+async def test_waiters_poll_when_the_node_refuses_more_watchers(tmp_path):
+    config = config_of(tmp_path)
+    config = replace(config, limits=replace(config.limits, watchers_max=1))
+    async with one_node(config) as node, neumann.connect(config.node.listen) as db:
+        served = []
+
+        async def work(number):
+            async with db.lock("job", ttl=3):
+                served.append(number)
+
+        with node.watching._calls.take():
+            await asyncio.gather(*map(work, range(3)))
+        assert served == [0, 1, 2]

@@ -106,6 +106,20 @@ async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
 
 
 @simulated
+async def test_waiting_costs_no_scans(connect):
+    """A scan sorts the memtable. When every waiter scanned at every poll, 1,500 of them stopped the queue."""
+    waiters, scans = connect(), []
+
+    async def counted(real, *arguments):
+        scans.append(arguments)
+        return await real(*arguments)
+
+    intercept(waiters, "_page", counted)
+    await asyncio.gather(*[await queue_up(hold(waiters, 5.0, ttl=10)) for _ in range(10)])
+    assert len(scans) <= 6 * 10
+
+
+@simulated
 async def test_a_holder_that_returns_at_once_does_not_overtake(connect):
     served = []
 
