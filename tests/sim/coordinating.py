@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -87,6 +87,9 @@ class SimStore(Store):
         raise NotImplementedError
 
     async def status(self) -> Status:
+        raise NotImplementedError
+
+    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
         raise NotImplementedError
 
     async def close(self) -> None:
