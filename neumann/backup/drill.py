@@ -9,7 +9,7 @@ from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.backup.restoring import backup_target, prepare
 from neumann.env.doors import Env
 from neumann.env.scratch import scratch_directory
-from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, NotFound
+from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
 from neumann.recovery.path import Survey
@@ -35,13 +35,17 @@ class DrillResult:
     random_time_ns: int | None = None
 
 
-def restore_backup(env: Env, repository: RepositoryFiles, backup: Backup, content: ContentSummary) -> None:
+def restore_backup(
+    env: Env, repository: RepositoryFiles, backup: Backup, content: ContentSummary, *, has_losses: bool
+) -> None:
     """Rebuild the state of a backup from the previous one and the log, or else restore the backup itself.
-    Corrupt if the rows differ from `content`."""
+    Corrupt if the rows differ from `content`. `has_losses`: older files were found corrupt."""
     target, timeline = backup_target(backup)
     try:
         restored = _restore(env, repository, target, timeline, without=backup.id)
-    except (ArchiveGap, BeyondArchive, ColdObject, NotFound):
+    except (ArchiveGap, BeyondArchive, ColdObject, NotFound, Corrupt) as error:
+        if isinstance(error, Corrupt) and not has_losses:
+            raise
         # The files were checked before. So the log never reached back to an earlier backup, or has expired.
         restored = _restore(env, repository, target, timeline)
     compare_rows(backup, content, "the log leads to", ContentSummary(restored.rows, restored.digest))

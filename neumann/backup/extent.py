@@ -48,14 +48,16 @@ def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
     now = _extents(repository)
     for timeline, (first, last) in repository.read_cache(LOG, EXTENT).items():
         there = now.get(timeline)
-        where = f"{repository.location}/{names.WAL}"
+        where, end = f"{repository.location}/{names.WAL}", dict[str, object](end_of=timeline)
         if there is None:
-            yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY)
+            yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY, detail=end)
             continue
         if there[0] > first:
             yield ArchiveGap(f"{where}: {timeline} began with {first}, and that file is gone", remedy=_REMEDY)
         if there[1] < last:
-            yield ArchiveGap(f"{where}: {timeline} had {last}, and that file is gone", remedy=_REMEDY)
+            yield ArchiveGap(
+                f"{where}: {timeline} had {last}, and that file is gone", remedy=_REMEDY, detail=end
+            )
 
 
 def _extents(repository: RepositoryFiles, without: Collection[str] = ()) -> dict[str, list[str]]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log
+from neumann.backup.losses import read_losses
 from neumann.backup.policy import BackupFact, Facts, Line, SegmentFact
 from neumann.backup.repository import BACKUP, BEGUN, CONDEMNED, PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
@@ -142,7 +143,8 @@ def _backup_facts(
     own: Timeline,
     foreign: Container[str],
 ) -> list[BackupFact]:
-    pins, good = read_pins(repository), verified(checks)
+    pins = read_pins(repository)
+    good = verified(checks) | dict.fromkeys(read_losses(repository).backups, False)
     found = []
     for backup in backups:
         manifest, time_ns = backup.manifest, state_ns(backup)

@@ -98,7 +98,7 @@ class Listing(NamedTuple):
     """The contents of a repository. `backups` and `checks` are newest first, `timelines` oldest first.
 
     `expiry` is what the next `expire` would do. `problems` has what a listing can detect; file contents are
-    not verified.
+    not verified. `known_losses` were reported by an earlier check, and lie outside the windows.
     """
 
     location: str
@@ -108,6 +108,7 @@ class Listing(NamedTuple):
     copies: tuple[CopyInfo, ...]
     expiry: Expiry
     problems: tuple[NeumannError, ...]
+    known_losses: tuple[NeumannError, ...]
 
 
 def list_repository(
@@ -128,6 +129,7 @@ def list_repository(
         tuple(CopyInfo(one["place"], parse_time(one["time"]), one["backup"], one["wrong"]) for one in copies),
         prepared.expiry,
         tuple(report.problems),
+        tuple(report.known_losses),
     )
 
 
@@ -136,6 +138,7 @@ def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
     for backup, fact in zip(found.backups, found.facts.backups, strict=True):
         check, until_ns = last_checks.get(backup.id), fact.pinned_until_ns
         foreign = error.message if (error := found.foreign.get(backup.id)) else ""
+        failed = (check and check.error) or "a check of the repository found it corrupt"
         yield BackupInfo(
             backup.id,
             backup.name,
@@ -145,7 +148,7 @@ def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
             backup.published.bytes,
             backup.rows,
             backup.is_complete,
-            backup.published.damage or foreign or (check.error if check is not None else ""),
+            backup.published.damage or foreign or (failed if fact.failed else ""),
             check.ended_ns if check is not None and fact.verified else None,
             Pin(backup.id, until_ns if until_ns < FOREVER_NS else None) if until_ns else None,
             plan.stays.get(fact.name, ""),
@@ -178,7 +181,7 @@ def listing_json(
     listing = list_repository(repository, keep, now_ns, report)
     return {
         "repo": listing.location,
-        **survey_facts(report.log, listing.problems),
+        **survey_facts(report.log, listing.problems + listing.known_losses),
         "backups": [_backup_json(backup) for backup in listing.backups],
         "checks": [_check_json(check) for check in listing.checks[:_CHECKS_SHOWN]],
         "drills": [_check_json(check) for check in listing.checks if check.kind != READ and not check.error],

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 from neumann.archive.sources import Source
-from neumann.backup import integrity
+from neumann.backup import integrity, losses
 from neumann.backup.checks import DRILL, READ, RESTORE, Check, write_check
 from neumann.backup.drill import DrillResult, restore_backup, run_drill
 from neumann.backup.expire import mark
@@ -97,6 +97,8 @@ class Verification:
     problems: list[NeumannError] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
     """What was not checked, because it is out of scope or could not be checked."""
+    known_losses: list[NeumannError] = field(default_factory=list)
+    """Corruption that an earlier check reported, and that lies outside the listed windows."""
     seconds: float = 0.0
     drill: DrillResult | None = None
     running: str = field(default="", repr=False)
@@ -107,6 +109,10 @@ class Verification:
     """The one that `Scope.backup` names."""
     contents: dict[str, ContentSummary] = field(default_factory=dict, repr=False)
     """The rows of the backups that were read, by id."""
+    lost_backups: set[str] = field(default_factory=set, repr=False)
+    """The ids of the backups that are known to be corrupt."""
+    failures: list[NeumannError] = field(default_factory=list, repr=False)
+    """The problems that concern `backup` or a restore of `latest`. Only they fail that backup's check."""
 
     @property
     def ok(self) -> bool:
@@ -115,8 +121,7 @@ class Verification:
 
     def intact_backups(self) -> list[Backup]:
         """The complete backups none of whose table files was found corrupt."""
-        corrupt = _corrupt_tables(self.problems)
-        return [backup for backup in self.backups if backup.is_complete and not backup.tables & corrupt]
+        return [one for one in self.backups if one.is_complete and one.id not in self.lost_backups]
 
 
 def verify(
@@ -162,8 +167,9 @@ def _check_files(
 ) -> Verification:
     report = Verification(running=cluster.timeline)
     if isinstance(repository, Source):
-        _check_log(env, None, repository, scope, cluster, report, progress)
+        _check_log(env, None, repository, scope, cluster, report, losses.Losses(), progress)
         return report
+    known = losses.read_losses(repository)
     if scope.backups:
         report.backups, report.problems, report.skipped = integrity.check_backups(repository)
     if scope.tables:
@@ -171,18 +177,24 @@ def _check_files(
         report.problems += integrity.check_tables(
             repository, report.backups, decode=decode, progress=progress
         )
+    report.lost_backups = losses.affected_backups(repository, report.backups, report.problems)
+    report.lost_backups |= set() if scope.tables else known.backups
     if scope.log:
         try:
             repository.backend.probe()  # both copies of the wrapped key, if it is encrypted
         except (Corrupt, RefusedByState) as error:
             report.problems.append(error)
-        _check_log(env, repository, repository.source, scope, cluster, report, progress)
+        _check_log(env, repository, repository.source, scope, cluster, report, known, progress)
     if scope.backups:
         catalog = report.log.catalog if report.log is not None else None
         report.problems += integrity.check_owner_of_records(repository, report.backups, catalog)
         for manifest in (one.manifest for one in report.backups if one.manifest is not None):
-            if catalog is not None and (error := contradiction(catalog, manifest)) is not None:
-                report.problems.append(error)
+            if catalog is not None and (foreign := contradiction(catalog, manifest)) is not None:
+                report.problems.append(foreign)
+                report.lost_backups.add(manifest.snapshot_id)
+    if not report.failures:
+        report.known_losses = [one for one in report.problems if known.has(repository, one)]
+        report.problems = [one for one in report.problems if one not in report.known_losses]
     return report
 
 
@@ -193,10 +205,13 @@ def _check_log(
     scope: Scope,
     cluster: ClusterView,
     report: Verification,
+    known: losses.Losses,
     progress: Progress | None,
 ) -> None:
     files, bodies = env.backends, scope.log == "bytes"
     cached = open_log(repository) if repository is not None and (scope.since_ns or not bodies) else None
+    if cached is not None:
+        losses.rescan(cached, known)
     log = report.log = survey(
         files,
         source,
@@ -215,14 +230,26 @@ def _check_log(
         problems += log.unreachable
     else:
         report.skipped.append("whether a snapshot leads to the end of the log: none was named")
+    failures = list(problems)
+    if repository is not None and (problems or report.lost_backups):
+        backups = report.backups if scope.backups else repository.backups(with_records=False)
+        report.log, is_restorable = losses.without_backups(log, backups, report.lost_backups)
+        if is_restorable:
+            failures = [one for one in problems if not losses.is_loss(one)]
+        else:  # if the log is intact, the backup that `latest` starts from is not
+            failures = failures or list(report.problems)
     if scope.cluster and cluster.archived is not None:
-        if problems:
+        if failures:
             report.skipped.append("the comparison with the cluster, because of the problems in the log")
         else:
-            with _collecting(problems):
+            with _collecting(problems, failures):
                 recoverable(files, source, cluster.archived, log.catalog)
-    if repository is not None:
-        problems += integrity.check_log_files(repository, log.catalog)
+    latest = str(log.latest.timeline) if log.latest is not None else None
+    for problem in integrity.check_log_files(repository, log.catalog) if repository is not None else ():
+        problems.append(problem)
+        if not losses.is_loss(problem) or problem.detail.get("end_of", "") == latest:
+            failures.append(problem)
+    report.failures += failures
     for problem in problems:
         problem.remedy = problem.remedy or _LOG_REMEDY
     report.problems += problems
@@ -245,8 +272,20 @@ def _check_rows(repository: RepositoryFiles, scope: Scope, report: Verification)
                 raise
             report.skipped.append(f"the rows of backup {scope.backup}: there is none")
     for backup in chosen:
-        with _collecting(report.problems):
+        errors: list[NeumannError] = []
+        with _collecting(errors):
             report.contents[backup.id] = integrity.read_backup(repository, backup)
+            if report.log is not None and backup.manifest is not None:
+                errors += filter(None, [contradiction(report.log.catalog, backup.manifest)])
+        reported = {
+            one.message
+            for one in (*report.problems, *(report.known_losses if backup != report.backup else ()))
+        }
+        report.problems += [one for one in errors if one.message not in reported]
+        report.failures += errors if backup == report.backup else ()
+        report.lost_backups = (
+            report.lost_backups | {backup.id} if errors else report.lost_backups - {backup.id}
+        )
 
 
 def _test_restores(
@@ -254,22 +293,24 @@ def _test_restores(
 ) -> None:
     if not scope.restore:
         return
-    if not report.ok or report.backup is None or report.log is None:
+    if report.failures or report.backup is None or report.log is None:
         report.skipped.append("the restore test, because of the problems in the files")
         return
-    with _collecting(report.problems):
-        restore_backup(env, repository, report.backup, report.contents[report.backup.id])
+    with _collecting(report.problems, report.failures):
+        content, has_losses = report.contents[report.backup.id], bool(report.problems or report.known_losses)
+        restore_backup(env, repository, report.backup, content, has_losses=has_losses)
         if scope.restore == "drill":
             report.drill = run_drill(env, repository, report.log, started_ns)
 
 
 @contextlib.contextmanager
-def _collecting(problems: list[NeumannError]) -> Iterator[None]:
+def _collecting(*lists: list[NeumannError]) -> Iterator[None]:
     try:
         yield
     except _PERMANENT as error:
-        if all(error.message != known.message for known in problems):
-            problems.append(error)
+        for problems in lists:
+            if all(error.message != known.message for known in problems):
+                problems.append(error)
 
 
 def _out_of_scope(scope: Scope, cluster: ClusterView) -> Iterator[str]:
@@ -304,12 +345,15 @@ def _record(repository: RepositoryFiles, scope: Scope, report: Verification, now
             backup.id,
             scope.kind,
             now_ns,
-            "; ".join(error.message for error in report.problems)[:_ERROR_CHARS_MAX],
+            "; ".join(error.message for error in report.failures)[:_ERROR_CHARS_MAX],
             str(backup.manifest.history.timeline) if backup.manifest is not None else "",
             *((drill.index, drill.time_ns) if drill else (published.index, published.time_ns)),
             *((drill.rto_s, drill.rpo_s) if drill else (None, None)),
         )
         write_check(repository, check)
+    is_complete = bool(scope.tables) and scope.log == "bytes" and not scope.since_ns
+    found = [*report.known_losses, *filter(losses.is_loss, report.problems)]
+    losses.record_losses(repository, found, report.lost_backups, replace=is_complete)
     _mark_corrupt_tables(repository, report.problems, now_ns)
 
 

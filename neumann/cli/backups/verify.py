@@ -58,7 +58,8 @@ def drill(call: Call, repo: str | None, textfile: str | None) -> None:
     time. That needs disk space in TMPDIR, or else in /var/tmp.
 
     Exits as backup-verify does. If a node is configured, it also exits 4 if the cluster has archived more
-    than the repository holds, and 2 if the node refuses the token.
+    than the repository holds, and 2 if the node refuses the token. Corruption that `latest` does not
+    need fails once; later drills print it as a known loss.
     """
     report: Verification | None = None
     try:
@@ -82,12 +83,15 @@ def check(call: Call, repository: RepositoryFiles | Source, scope: Scope) -> Ver
 def finish(call: Call, report: Verification, body: dict[str, Any], lines: list[str]) -> None:
     """Print a command's own result with the problems and what was skipped, and exit with their code."""
     lines = [*lines, *(f"not checked  {output.one_line(what)}" for what in report.skipped)]
+    known = [error.message for error in report.known_losses]
+    lines += [f"known loss   {output.one_line(what)}" for what in known]
     for error in report.problems:
         lines.append(f"PROBLEM {output.one_line(error.message)}")
         lines += [f"        remedy: {output.one_line(error.remedy)}"] if error.remedy else []
     lines.append(f"problems found: {len(report.problems) or 'none'}")
     problems = [{"error": one.message, "code": one.code, "remedy": one.remedy} for one in report.problems]
-    call.show({**body, "problems": problems, "skipped": report.skipped}, lambda: "\n".join(lines))
+    body = {**body, "problems": problems, "known_losses": known, "skipped": report.skipped}
+    call.show(body, lambda: "\n".join(lines))
     if not report.ok:
         click.get_current_context().exit(exit_code_of(report.problems))
 
@@ -123,7 +127,7 @@ def _lines(report: Verification, scope: Scope) -> Iterator[str]:
     if backup is None or (content := report.contents.get(backup.id)) is None:
         return
     same = "as the cluster counted" if backup.rows is not None else "no count to compare with"
-    if scope.restore and report.ok:
+    if scope.restore and not report.failures:
         same += ", and as a restore gives"
     yield f"{backup.id}  {time_text(backup.published.time_ns)}  {output.count(content.rows)} rows, {same}"
     if done is not None:

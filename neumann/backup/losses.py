@@ -1,0 +1,122 @@
+"""Known losses: corruption that a check has reported, and that a restore of `latest` does not need.
+
+A lost segment or old backup cannot be repaired from the cluster, so it must not fail every drill until it
+expires. The first check that finds it fails, and records it in `records/log/losses`. From then on the listed
+windows leave it out, and checks report it as a known loss. While `latest` cannot be restored, nothing is
+excused. If the record is lost, the next check fails once more and writes it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from neumann.backup.repository import LOG, Backup, RepositoryFiles
+from neumann.errors import ArchiveGap, Corrupt, NeumannError
+from neumann.format import names
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.path import Snapshot, Survey, empty_snapshots, latest_refusal, windows
+from neumann.snapshot.publish import table_path
+
+_NAME = "losses"
+
+
+class Losses(NamedTuple):
+    """What earlier checks found: their error messages without the location, and the ids of corrupt
+    backups."""
+
+    errors: frozenset[str] = frozenset()
+    backups: frozenset[str] = frozenset()
+
+    def has(self, repository: RepositoryFiles, problem: NeumannError) -> bool:
+        """Whether this problem was reported before."""
+        return _key(repository, problem) in self.errors
+
+
+def read_losses(repository: RepositoryFiles) -> Losses:
+    """The record, which is empty for a repository without losses."""
+    record = repository.read_cache(LOG, _NAME)
+    return Losses(frozenset(record.get("errors", ())), frozenset(record.get("backups", ())))
+
+
+def record_losses(
+    repository: RepositoryFiles, problems: Sequence[NeumannError], backups: Collection[str], *, replace: bool
+) -> None:
+    """Store these problems, and all `backups` that are corrupt. A check that read everything `replace`s the
+    earlier problems, which forgets those that were repaired."""
+    before = read_losses(repository)
+    errors = frozenset(_key(repository, problem) for problem in problems)
+    now = Losses(errors if replace else errors | before.errors, frozenset(backups))
+    if now != before and now == Losses():
+        repository.remove_record(LOG, _NAME)
+    elif now != before:
+        repository.write_record(LOG, _NAME, {"errors": sorted(now.errors), "backups": sorted(now.backups)})
+
+
+def is_loss(problem: NeumannError) -> bool:
+    """Whether this is missing or corrupt log or backup data, as opposed to a record, a history file, or the
+    work of another cluster. An operator can repair those."""
+    is_repairable = re.search(r"/records/|\.history\b|history file", problem.message)
+    return isinstance(problem, ArchiveGap | Corrupt) and not is_repairable
+
+
+def rescan(catalog: Catalog, losses: Losses) -> None:
+    """Read the segments again that were found corrupt, because their headers alone may look intact."""
+    for name in re.findall(r"[0-9a-f-]+\.wal\b", " ".join(losses.errors)):
+        if (begin := names.parse_segment(name)) is not None and (segment := catalog.last_to_begin(*begin)):
+            catalog.scan(segment, bodies=True)
+
+
+def affected_backups(
+    repository: RepositoryFiles, backups: Sequence[Backup], problems: Sequence[NeumannError]
+) -> set[str]:
+    """The ids of the backups whose own files these problems concern. A table file that was uploaded again
+    has the same name as the corrupt one, so files are compared by identity."""
+    paths = {str(problem.detail["path"]) for problem in problems if "path" in problem.detail}
+    corrupt = {_identity(repository, path) for path in paths if names.parse_table(path.rpartition("/")[2])}
+    tables = {path.rpartition("/")[2] for path in paths}
+    return {
+        backup.id
+        for backup in backups
+        if backup.published.path in paths
+        or any(
+            _identity(repository, table_path(repository.files, backup.published.path, ref.digest)) in corrupt
+            for ref in (backup.manifest.tables if backup.manifest is not None else ())
+            if names.table_name(ref.digest) in tables
+        )
+    }
+
+
+def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str]) -> tuple[Survey, bool]:
+    """The survey with windows that start at no `lost` backup, and whether `latest` can still be restored."""
+    catalog = log.catalog
+    bases = [
+        Snapshot(backup.manifest, backup.published.path, "snapshot")
+        for backup in backups
+        if backup.manifest is not None and backup.is_complete
+    ]
+    bases = [one for one in bases if one.manifest.snapshot_id not in lost] + empty_snapshots(
+        catalog, bases, 1
+    )
+    recoverable = {
+        str(line.timeline): windows(catalog, bases, line.history)
+        for line in log.lines
+        if str(line.timeline) in log.recoverable
+    }
+    is_restorable = log.latest is not None and latest_refusal(catalog, bases, log.latest) is None
+    return log._replace(recoverable=recoverable), is_restorable
+
+
+def _key(repository: RepositoryFiles, problem: NeumannError) -> str:
+    return problem.message.replace(f"{repository.location}/", "")
+
+
+def _identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:
+    """A remote host reports no inode. There, equal link counts stand for one file."""
+    with contextlib.suppress(FileNotFoundError):
+        stat = repository.files.stat(path)
+        if stat.links > 1:
+            return path.rpartition("/")[2], stat.inode or stat.links
+    return path

@@ -1,0 +1,99 @@
+"""Corruption that `latest` does not need fails one check, shrinks the windows, and is a known loss
+afterwards."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from neumann import Repository
+from tests.backup.months import Months
+from tests.recovery.world import segment_files
+
+
+@pytest.fixture
+def months(tmp_path, monkeypatch):
+    """Three backups, with log between and after them but not before the first."""
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)
+    made = Months(tmp_path)
+    made.pass_days(3)
+    made.cluster.put("after", 1)
+    made.cluster.seal()
+    segment_files(f"{made.path}/wal")[0].unlink()
+    assert Repository(made.path).verify("restore").ok
+    return made
+
+
+def flip(path, near=b""):
+    data = bytearray(path.read_bytes())
+    data[data.rindex(near) if near else len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def segment_with(months, key):
+    return next(path for path in segment_files(f"{months.path}/wal") if key in path.read_bytes())
+
+
+def oldest(months):
+    return months.path / "snapshots" / months.repository().backups()[-1].id
+
+
+def restorable(repo):
+    [timeline] = repo.list().timelines
+    return {index for one in timeline.windows for index in range(one.first_index, one.last_index + 1)}
+
+
+FAULTS = {
+    "gap": lambda months: segment_with(months, b"k3").unlink(),
+    "corrupt entry": lambda months: flip(segment_with(months, b"k3"), b"k3"),
+    "empty segment": lambda months: segment_with(months, b"k3").write_bytes(b""),
+    "corrupt table file": lambda months: flip(next(oldest(months).glob("*.table"))),
+    "missing table file": lambda months: next(oldest(months).glob("*.table")).unlink(),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_older_corruption_fails_once(months, tmp_path, fault):
+    repo, before = Repository(months.path), restorable(Repository(months.path))
+    intact = shutil.copytree(months.path, tmp_path / "intact", ignore=shutil.ignore_patterns("records"))
+    FAULTS[fault](months)
+    first = repo.verify("restore")
+    assert first.problems and not first.known_losses
+    assert [one.verified for one in repo.list().backups] == [True, True, "table" not in fault]
+    after = restorable(repo)
+    assert after < before and max(after) == max(before)
+    for index in (min(after), max(after)):
+        repo.restore(tmp_path / "plan", until_index=index, dry_run=True)
+    later = repo.verify("restore")
+    assert later.ok and len(later.known_losses) == len(first.problems) and repo.verify("quick").ok
+    shutil.copytree(intact, months.path, dirs_exist_ok=True)
+    repaired = repo.verify("restore")
+    assert repaired.ok and not repaired.known_losses and restorable(repo) == before
+    assert all(one.verified for one in repo.list().backups)
+
+
+def test_new_corruption_fails_next_to_a_known_loss(months):
+    repo = Repository(months.path)
+    FAULTS["gap"](months)
+    repo.verify()
+    flip(segment_with(months, b"k2"), b"k2")
+    report = repo.verify()
+    assert report.problems and report.known_losses and repo.list().backups[0].verified
+
+
+@pytest.mark.parametrize("part", ["log", "end of the log", "backup"])
+def test_what_latest_needs_fails_until_a_newer_backup_exists(months, part):
+    repo = Repository(months.path)
+    if part == "log":
+        flip(segment_with(months, b"after"), b"after")
+    elif part == "end of the log":
+        segment_with(months, b"after").unlink()
+    else:
+        flip(next((months.path / "snapshots" / repo.list().backups[0].id).glob("*.table")))
+    for _ in range(2):
+        assert not repo.verify("restore").ok and not repo.list().backups[0].verified
+    months.pass_days(1)
+    repo.verify("restore")  # the lost end is a gap now, which is new
+    report = repo.verify("restore")
+    assert report.ok and report.known_losses and repo.list().backups[0].verified
