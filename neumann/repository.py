@@ -27,7 +27,6 @@ from neumann.recovery.targets import Target, parse_target, parse_time
 if TYPE_CHECKING:
     from neumann.past import PastState
 
-_DEPTHS = {"quick": verify.QUICK, "full": verify.FULL, "restore": verify.FULL_DRILL}
 _EMBEDDED = "embedded"
 """The node id that `neumann.open` uses by default."""
 
@@ -86,9 +85,9 @@ class Repository:
         backup. "restore" also runs real restores in TMPDIR. The last two record their result, which marks
         that backup as verified; with read-only access, pass `record=False`.
         """
-        if depth not in _DEPTHS:
-            raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(_DEPTHS)}")
-        scope = _DEPTHS[depth]
+        if depth not in verify.DEPTHS:
+            raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(verify.DEPTHS)}")
+        scope = verify.DEPTHS[depth]
         with opened(self.location, self._key_file) as (_, files):
             return verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
 

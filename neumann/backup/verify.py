@@ -87,6 +87,7 @@ CHECKSUMS = Scope(log="bytes", backups=True, tables="rows", cluster=True)
 FULL = Scope(log="bytes", backups=True, tables="checksums", backup="latest", cluster=True, record=True)
 RESTORE_TEST = FULL._replace(restore="backup")
 FULL_DRILL = FULL._replace(restore="drill")
+DEPTHS = {"quick": QUICK, "full": FULL, "restore": FULL_DRILL}
 
 
 @dataclass

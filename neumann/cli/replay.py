@@ -38,7 +38,7 @@ from neumann.recovery.plan import Plan, Request
 from neumann.recovery.restore import PeerReplies, RestoreReport, ask_peers, carry_out
 
 
-@verb("wal-replay", "backup-restore")
+@verb("wal-replay", "backup-restore", "restore")
 @click.argument("backup", metavar="[BACKUP]", required=False)
 @archive_options
 @node_options

@@ -1,7 +1,6 @@
-"""All verbs of `neumann-admin`, with heading, example and file; and the one place where an error ends the
-program.
+"""The commands of `neumann-admin` with their headings, examples and modules, and the exit on an error.
 
-A verb's file is loaded when the verb is called: an archive_command runs for every segment, and must not load
+A command's module is imported when it is called: an archive_command runs for every segment, and must not load
 what a restore needs. A failure is one line on standard error (JSON with --format json) and the exit code of
 its class.
 """
@@ -25,7 +24,7 @@ from neumann.errors import BadInput, NeumannError, StorageFailed
 PROGRAM = "neumann-admin"
 COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
 """If it is set, click answers a shell's question about completion and does nothing else."""
-
+_HELP_ALL = "neumann.help_all"
 
 HEADINGS: dict[str, dict[str, str]] = {
     "Cluster": {
@@ -73,7 +72,9 @@ HEADINGS: dict[str, dict[str, str]] = {
         "archive-stop": 'neumann-admin archive-stop --reason "no archive any more" --yes',
     },
     "Backup": {
+        "backup": "neumann-admin backup --repo /mnt/backup --name before-upgrade",
         "backup-create": "neumann-admin backup-create --repo /mnt/backup --name before-upgrade",
+        "verify": "neumann-admin verify --repo /mnt/backup --depth quick",
         "backup-verify": "neumann-admin backup-verify latest --repo /mnt/backup --restore",
         "drill": "neumann-admin drill --repo /mnt/backup --textfile /var/lib/node_exporter/neumann.prom",
         "backup-list": "neumann-admin backup-list --repo /mnt/backup",
@@ -86,6 +87,7 @@ HEADINGS: dict[str, dict[str, str]] = {
         "key-change": "neumann-admin key-change new.key --encryption-key-file old.key",
     },
     "Recovery": {
+        "restore": 'neumann-admin restore --repo /mnt/backup --until "10 minutes ago" --dry-run',
         "wal-replay": "neumann-admin wal-replay --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run",
         "backup-restore": "neumann-admin backup-restore --repo /mnt/backup --until-name before-upgrade --yes",
         "init-cluster": "neumann-admin init-cluster --bootstrap --yes",
@@ -102,7 +104,22 @@ HEADINGS: dict[str, dict[str, str]] = {
         "completion": "source <(neumann-admin completion bash)",
     },
 }
-"""Heading -> verb -> example, in the order of `neumann-admin --help`."""
+"""Heading -> command -> example, in the order of `neumann-admin --help-all`."""
+
+COMMON = {
+    "status": "Show the cluster, its members and its protection.",
+    "backup": "Take a backup now.",
+    "backup-list": "List the backups, and the times that can be restored.",
+    "verify": "Check the backups and the log in a repository.",
+    "restore": "Restore a backup or a point in time.",
+    "get": "Read a row.",
+    "put": "Write a row.",
+    "query": "Run a SQL query.",
+    "export": "Write a table to a file, as it is now or was earlier.",
+    "import": "Read rows from a file.",
+    "reload": "Apply a changed configuration.",
+}
+"""What `neumann-admin --help` lists."""
 
 _MODULES = {
     "Cluster": "neumann.cli.cluster",
@@ -119,6 +136,7 @@ _MODULES = {
     "wal-push": "neumann.cli.push",
     "wal-receive": "neumann.cli.receive",
     "Backup": "neumann.cli.backups.backup",
+    "verify": "neumann.cli.backups.verify",
     "backup-verify": "neumann.cli.backups.verify",
     "drill": "neumann.cli.backups.verify",
     "backup-list": "neumann.cli.backups.retention",
@@ -130,6 +148,7 @@ _MODULES = {
     "key-create": "neumann.cli.backups.keys",
     "key-change": "neumann.cli.backups.keys",
     "Recovery": "neumann.cli.recovery",
+    "restore": "neumann.cli.replay",
     "wal-replay": "neumann.cli.replay",
     "backup-restore": "neumann.cli.replay",
     "aside-list": "neumann.cli.aside",
@@ -139,10 +158,10 @@ _MODULES = {
     "inspect": "neumann.cli.checks.inspect",
     "completion": "neumann.cli.verbs",
 }
-"""The module of a verb, or else of its heading."""
+"""The module of a command, or else of its heading."""
 
-_NOT_SUGGESTED = "backup-restore"
-"""It replaces a node's state, so it is not suggested to a person who misspells another verb."""
+_NOT_SUGGESTED = ("backup-restore", "restore")
+"""They replace a node's state, so they are not suggested for a misspelled command."""
 
 
 class _Commands(Mapping[str, click.Command]):
@@ -168,8 +187,7 @@ class _Commands(Mapping[str, click.Command]):
 
 
 class _Group(click.Group):
-    """Lists its commands by heading, and shows their examples. The common options may be before the verb
-    too."""
+    """Lists its commands, and shows their examples. The common options may also precede the command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:  # click's own handling differs between 8.1 and 8.2
@@ -181,10 +199,10 @@ class _Group(click.Group):
             if isinstance(param, click.Option)
             for option in param.opts
         }
-        place = 0
-        while place < len(args) and args[place].partition("=")[0] in common:
-            place += 1 if "=" in args[place] or common[args[place]] else 2
-        return super().parse_args(ctx, [*args[place : place + 1], *args[:place], *args[place + 1 :]])
+        at = 0
+        while at < len(args) and args[at].partition("=")[0] in common:
+            at += 1 if "=" in args[at] or common[args[at]] else 2
+        return super().parse_args(ctx, [*args[at : at + 1], *args[:at], *args[at + 1 :]])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = super().get_command(ctx, cmd_name)
@@ -194,6 +212,11 @@ class _Group(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if not ctx.meta.get(_HELP_ALL):
+            with formatter.section("Common commands"):
+                formatter.write_dl(list(COMMON.items()))
+            formatter.write(f"\n{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n")
+            return
         for heading, verbs in HEADINGS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in verbs])
@@ -205,8 +228,15 @@ class _Group(click.Group):
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
             suggested = getattr(error, "possibilities", None) or []
-            suggested[:] = [name for name in suggested if name != _NOT_SUGGESTED]
+            suggested[:] = [name for name in suggested if name not in _NOT_SUGGESTED]
             raise
+
+
+def _help_all(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given and not ctx.resilient_parsing:
+        ctx.meta[_HELP_ALL] = True
+        click.echo(ctx.get_help())
+        ctx.exit()
 
 
 @click.group(
@@ -215,8 +245,9 @@ class _Group(click.Group):
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.version_option(__version__, prog_name="neumann-admin", message="%(prog)s %(version)s")
+@click.option("--help-all", is_flag=True, expose_value=False, callback=_help_all, help="List all commands.")
 def group() -> None:
-    """Operate a neumann cluster: look at it, back it up, and bring it back."""
+    """Operate a neumann cluster: inspect it, back it up, and restore it."""
 
 
 @verb("completion")
@@ -230,7 +261,7 @@ def completion(call: Call, shell: str) -> None:
 
 
 def run() -> None:
-    """Carry out the command line and end the program."""
+    """Run the command line and exit."""
     output.keep_standard_streams()
     try:
         sys.exit(group.main(prog_name=PROGRAM, standalone_mode=False) or 0)

@@ -23,6 +23,8 @@ SCOPES = {
     ("backup-verify",): {"backups", "newest tables"},
     ("backup-verify", "--restore"): ALL,
     ("drill",): ALL,
+    ("verify",): ALL,
+    ("verify", "--depth", "quick"): {"headers", "backups"},
 }
 SKIPPED_AS = {"headers": "the log", "log": "the log", "backups": "backups", "newest tables": "table files"}
 

@@ -17,7 +17,7 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.checks.directory import verify_directory
 from neumann.cli import output
-from neumann.cli.verbs import COMPLETION_VARIABLE, HEADINGS, group
+from neumann.cli.verbs import COMMON, COMPLETION_VARIABLE, HEADINGS, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from tests.cli.conftest import Admin, Server
@@ -40,7 +40,10 @@ def test_an_example_is_a_call_of_its_verb(name: str) -> None:
 
 
 def test_help(admin: Admin) -> None:
-    text = admin("--help").out
+    short, text = admin("--help").out, admin("--help-all").out
+    assert len(short.splitlines()) <= 25 and "--help-all" in short
+    assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
+    assert all(f"\n  {name} " in text for name in group.commands)
     assert [line for line in text.splitlines() if line.rstrip(":") in HEADINGS] == [f"{h}:" for h in HEADINGS]
     assert "The same as wal-replay." in text
     assert EXAMPLES["scan"] in admin("scan", "--help").out
@@ -77,7 +80,7 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         shutil.copytree(scratch / "snapshots", scratch / "deleted/snapshots")
     exported = scratch / "exported"
     exported.write_text('{"table": "t", "key": "k", "value": 2}')
-    if name == "backup-create":
+    if name == "backup":
         (scratch / "wal").symlink_to(server.archive)
     restore = ["--wal-dir", server.archive, "--until", "latest", "--as-new-cluster", "--node-id", "x"]
     given: dict[str, list[object]] = {
@@ -88,9 +91,12 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "backup-restore": [*restore, "--data-dir", scratch / "b"],
         "backup-copy": [scratch / "copy", "--repo", scratch / "repo"],
         "backup-delete": ["latest", "--force", "--repo", scratch / "deleted"],
+        "backup": ["--repo", scratch],
+        "restore": [*restore, "--data-dir", scratch / "restored"],
+        "verify": ["--repo", scratch],
         "backup-create": ["--repo", scratch],
         "backup-verify": ["--repo", scratch],
-        "backup-list": ["--repo", server.data_dir / "raft"],
+        "backup-list": ["--repo", scratch],
         "backup-pin": ["latest", "--repo", server.data_dir / "raft"],
         "cert-create": ["--dir", scratch / "certificates", "n1=127.0.0.1"],
         "completion": ["fish"],

@@ -1,4 +1,4 @@
-"""backup-verify and drill, and the parts of a report that every check of a repository prints."""
+"""verify, backup-verify and drill, and the parts of a report that every check of a repository prints."""
 
 from __future__ import annotations
 
@@ -22,6 +22,21 @@ from neumann.format.times import time_text
 from neumann.recovery.catalog import exit_code_of
 from neumann.recovery.coverage import NO_CLUSTER
 from neumann.runtime import file_env
+
+
+@verb("verify")
+@click.option("--depth", type=click.Choice(tuple(engine.DEPTHS)), default="full", help="Default: full.")
+@repo_option
+def verify(call: Call, depth: str, repo: str | None) -> None:
+    """Check the backups and the log in a repository.
+
+    quick reads listings, records and headers. full reads every byte, and the rows of the newest backup.
+    restore also runs real restores, as drill does.
+
+    Exits 4 if log is missing, 5 for corruption, and 6 for files of another cluster.
+    """
+    with open_repository(call, repo) as repository:
+        _show(call, check(call, repository, engine.DEPTHS[depth]), engine.DEPTHS[depth])
 
 
 @verb("backup-verify")
