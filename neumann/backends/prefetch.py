@@ -8,10 +8,12 @@ _RESULTS_A_JOB results for each job. With one job there is no thread: each file 
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
+from neumann.backends.router import parallel_reads
 from neumann.env.doors import Files
 from neumann.env.files import read_file
 
@@ -22,6 +24,12 @@ BYTES_MAX = 256 * 1024 * 1024
 _RESULTS_A_JOB = 16
 """For small work: the first connected threads can continue while the others still connect."""
 T = TypeVar("T")
+
+
+def read_each(files: Files, location: str, work: Callable[[str], T], names: Iterable[str]) -> list[T]:
+    """The results of small reads at a location, in order, with as many threads as its backend needs."""
+    with contextlib.closing(Prefetcher(files, parallel_reads(files, location))) as prefetcher:
+        return list(prefetcher.each(lambda _, name: work(name), names))
 
 
 class Prefetcher:

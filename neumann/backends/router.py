@@ -109,30 +109,29 @@ class Backends:
         return (entry := self._listed.get(directory, {}).get(name)) is not None and entry.is_cold
 
     def require_warm(self, paths: Iterable[str]) -> None:
-        """Raise one ColdObject for all of these files that were listed as cold and have not been thawed."""
+        """Raise one ColdObject for these files, which were listed as cold, unless they have been thawed."""
         routes = [self._route(path) for path in paths]
-        listed = [(one, key) for one, key in routes if (entry := self._entry(one, key)) and entry.is_cold]
         # Not every store shows in a listing that an object is thawed.
-        if listed and (listed[0][0].stat(listed[0][1]).is_cold or listed[-1][0].stat(listed[-1][1]).is_cold):
-            raise listed[0][0].cold_error(key for backend, key in listed if backend is listed[0][0])
+        if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
+            raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
 
     # --- doors.Files -----------------------------------------------------------------------------
 
     def open(self, path: str) -> ReadableFile:
-        if self._is_on_disk(path):
+        if self.is_on_disk(path):
             return self.disk.open(path)
         backend, key = self._route(path)
         entry = self._entry(backend, key)
         return backend.open(key, entry if entry is not None and entry.kind == "file" else None)
 
     def exists(self, path: str) -> bool:
-        if self._is_on_disk(path):
+        if self.is_on_disk(path):
             return self.disk.exists(path)
         backend, key = self._route(path)
         return backend.exists(key)
 
     def stat(self, path: str) -> FileStat:
-        if self._is_on_disk(path):
+        if self.is_on_disk(path):
             return self.disk.stat(path)
         backend, key = self._route(path)
         entry = self._entry(backend, key)
@@ -141,7 +140,7 @@ class Backends:
         return FileStat(entry.size, entry.links, 0, entry.kind, 0)
 
     def list(self, path: str) -> list[str]:
-        return self.disk.list(path) if self._is_on_disk(path) else [*self.entries(path)]
+        return self.disk.list(path) if self.is_on_disk(path) else [*self.entries(path)]
 
     def read_link(self, path: str) -> str:
         backend, key = self._route(path)
@@ -149,7 +148,8 @@ class Backends:
 
     # --- routing ---------------------------------------------------------------------------------
 
-    def _is_on_disk(self, path: str) -> bool:
+    def is_on_disk(self, path: str) -> bool:
+        """Whether the path is read directly from the local disk."""
         if not path.startswith("/"):
             return ":" not in path
         return not self._mounted or self._route(path)[0] is self._roots["/"]
@@ -177,6 +177,11 @@ class Backends:
 def parallel_reads(files: Files, location: str) -> int:
     """How many threads should read from a location."""
     return files.parallel_reads(location) if isinstance(files, Backends) else 1
+
+
+def is_plain_file(files: Files, path: str) -> bool:
+    """Whether this is on a local disk and not encrypted, so that reading a part of a file is cheap."""
+    return not isinstance(files, Backends) or files.is_on_disk(path)
 
 
 def is_cold(files: Files, path: str) -> bool:

@@ -7,7 +7,7 @@ log on purpose, or has found all of it good, writes it again.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ArchiveGap
@@ -43,9 +43,9 @@ def forget_log(repository: RepositoryFiles, going: Collection[str]) -> None:
         repository.write_record(LOG, EXTENT, ends)
 
 
-def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
+def missing_log(repository: RepositoryFiles, listed: Iterable[str]) -> Iterator[ArchiveGap]:
     """An error for each beginning or end of a log that has gone since `note_log`."""
-    now = _extents(repository)
+    now = _ends(listed)
     for timeline, (first, last) in repository.read_cache(LOG, EXTENT).items():
         there = now.get(timeline)
         where, end = f"{repository.location}/{names.WAL}", dict[str, object](end_of=timeline)
@@ -61,10 +61,15 @@ def missing_log(repository: RepositoryFiles) -> Iterator[ArchiveGap]:
 
 
 def _extents(repository: RepositoryFiles, without: Collection[str] = ()) -> dict[str, list[str]]:
-    """The names of the first and the last segment of each timeline."""
+    listed = repository.files.list(f"{repository.location}/{names.WAL}")
+    return _ends(name for name in listed if name not in without)
+
+
+def _ends(listed: Iterable[str]) -> dict[str, list[str]]:
+    """The names of the first and the last segment of each timeline, from a sorted listing."""
     found: dict[str, list[str]] = {}
-    for name in repository.files.list(f"{repository.location}/{names.WAL}"):  # in order
-        if name not in without and (parsed := names.parse_segment(name)) is not None:
+    for name in listed:
+        if (parsed := names.parse_segment(name)) is not None:
             timeline = str(parsed[0])
             found[timeline] = [found.get(timeline, [name])[0], name]
     return found

@@ -88,11 +88,10 @@ def check_owner_of_records(
 
 def check_log_files(repository: RepositoryFiles, catalog: Catalog) -> Iterator[NeumannError]:
     """Files that leave no gap when they are lost: the first and last segments, and the history files."""
-    yield from missing_log(repository)
+    yield from missing_log(repository, catalog.names)
     directory = f"{repository.location}/{names.WAL}"
-    listed = set(repository.files.list(directory))
     for timeline in sorted({segment.timeline for segment in catalog.newest()} & catalog.histories.keys()):
-        if (name := names.history_name(timeline)) not in listed:
+        if (name := names.history_name(timeline)) not in catalog.names:
             yield ArchiveGap(
                 f"{directory}/{name} is missing", remedy=f"copy raft/{name} there from the leader"
             )

@@ -36,13 +36,17 @@ class Inventory(NamedTuple):
     """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
 
 
-def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None = None) -> Inventory:
+def take(
+    repository: RepositoryFiles,
+    running: str = "",
+    catalog: Catalog | None = None,
+    backups: list[Backup] | None = None,
+) -> Inventory:
     """Look at everything. `running` is the timeline of a cluster that runs, "" if that is unknown.
 
     NotFound for an empty repository, WrongHistory if it has files of two clusters.
     """
-    files, directory = repository.files, f"{repository.location}/{names.WAL}"
-    backups = repository.backups()
+    backups = repository.backups() if backups is None else backups
     catalog = catalog or open_log(repository)
     for backup in backups:
         if backup.manifest is not None:
@@ -74,7 +78,7 @@ def take(repository: RepositoryFiles, running: str = "", catalog: Catalog | None
             lines,
             own,
             _backup_facts(repository, backups, checks, own, foreign),
-            _segment_facts(files.list(directory)),
+            _segment_facts(catalog.names),
             next((str(error) for error in corrupt), retired),
         ),
         foreign,

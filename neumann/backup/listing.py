@@ -118,7 +118,7 @@ def list_repository(
     report = report or verify(repository, QUICK)
     seen = report.log
     assert seen is not None
-    found = inventory.take(repository, report.running, seen.catalog)
+    found = inventory.take(repository, report.running, seen.catalog, report.backups)
     prepared = expire.prepare(repository, found, keep, now_ns)
     copies = repository.records(COPY).good.values()
     return Listing(

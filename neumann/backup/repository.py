@@ -47,6 +47,7 @@ from neumann.archive import sources
 from neumann.archive.sources import Source
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
+from neumann.backends.prefetch import read_each
 from neumann.backends.router import Backends
 from neumann.errors import BadInput, Corrupt, NotFound
 from neumann.format import names
@@ -187,13 +188,19 @@ class RepositoryFiles:
 
     def records(self, kind: str) -> Records:
         """All records of a kind. The caller decides what a corrupt one means."""
-        found = Records({}, {})
-        for name in self.record_names(kind):
+
+        def read(name: str) -> dict[str, Any] | Corrupt | None:
             try:
-                if (body := self._read_record(kind, name)) is not None:
-                    found.good[name] = body
+                return self._read_record(kind, name)
             except Corrupt as error:
-                found.corrupt[name] = error
+                return error
+
+        found, listed = Records({}, {}), self.record_names(kind)
+        for name, body in zip(listed, read_each(self.files, self.location, read, listed), strict=True):
+            if isinstance(body, Corrupt):
+                found.corrupt[name] = body
+            elif body is not None:
+                found.good[name] = body
         return found
 
     def read_records(self, kind: str) -> dict[str, dict[str, Any]]:

@@ -4,7 +4,9 @@ archive-flush, archive-check and archive-stop ask a node. push.py has wal-push, 
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -21,6 +23,7 @@ from neumann.cli.directories import (
     archive_options,
     configured_repo,
     find_source,
+    open_archive,
     open_repository,
     places,
 )
@@ -43,10 +46,9 @@ from neumann.recovery.targets import parse_time
 @archive_options
 def wal_list(call: Call, archive: ArchiveOptions) -> None:
     """Print what an archive covers, from its headers: what can be restored, restore points, gaps."""
-    report = _check_log(call, archive, Scope(log="headers", cluster=True, may_be_empty=True))
-    assert report.log is not None
-    body = survey_facts(report.log, report.problems)
-    lines = _survey_lines(report.log, body) or ["the archive is empty"]
+    with _checked(call, archive, Scope(log="headers", cluster=True, may_be_empty=True)) as (report, log):
+        body = survey_facts(log, report.problems)
+    lines = _survey_lines(log, body) or ["the archive is empty"]
     call.show(body, lambda: "\n".join([*lines, *_problem_lines(body)]))
 
 
@@ -63,21 +65,21 @@ def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
     It also compares with what the configured node knows: it exits 4 if a new machine could not restore from
     there all that the cluster has archived, and 6 if the archive has other rows or is another cluster's.
     """
-    report = _check_log(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0))
-    log = report.log
-    assert log is not None
-    body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
-    read = f"{log.check.files_read} of {len(log.catalog.files)} files read to the last byte"
+    with _checked(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0)) as (report, log):
+        body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
+        read = f"{log.check.files_read} of {len(log.catalog.files)} files read to the last byte"
     finish(call, report, body, [*_survey_lines(log, body), read])
 
 
-def _check_log(call: Call, archive: ArchiveOptions, scope: Scope) -> Verification:
-    with places() as files:
+@contextlib.contextmanager
+def _checked(call: Call, archive: ArchiveOptions, scope: Scope) -> Iterator[tuple[Verification, Survey]]:
+    """The report on the log. Its catalog can be read while the `with` block runs."""
+    repo = "" if archive.wal_dir else configured_repo(call, archive)
+    with open_archive(call, repo) as (files, repository):
         source = find_source(call, files, archive)
-    if archive.wal_dir:
-        return check(call, source, scope)
-    with open_repository(call, archive.repo) as repository:
-        return check(call, repository, scope)
+        report = check(call, repository or source, scope, files)
+        assert report.log is not None
+        yield report, report.log
 
 
 def _catalog(call: Call, files: Files, archive: ArchiveOptions, directory: str) -> Catalog:

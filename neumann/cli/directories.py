@@ -22,7 +22,6 @@ from neumann.backends.router import Backends
 from neumann.cli import settings
 from neumann.cli.call import Call, key_option
 from neumann.config import Config, NodeConfig
-from neumann.env import Env
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.env.owner import check_links, give_to_owner
@@ -199,16 +198,14 @@ def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
 
 
 @contextlib.contextmanager
-def open_archive(call: Call, repo: str) -> Iterator[tuple[Env, RepositoryFiles | None]]:
+def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFiles | None]]:
     """What a restore reads from: the repository `repo`, or with "" the directories of --wal-dir."""
-    from neumann.runtime import file_env
-
     if repo:
         with open_repository(call, repo) as repository:
-            yield file_env(repository.files), repository
+            yield repository.files, repository
     else:
         with places() as files:
-            yield file_env(files), None
+            yield files, None
 
 
 def ask_cluster(call: Call) -> ClusterView:

@@ -23,6 +23,7 @@ from neumann.errors import BadInput
 from neumann.format.times import time_text
 from neumann.past import PastState, open_newest, open_planned, open_snapshot
 from neumann.recovery.plan import Request
+from neumann.runtime import file_env
 
 
 def open_state(
@@ -56,7 +57,7 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
     with (
         scratch_directory() as empty,
-        open_archive(call, configured_repo(call, archive)) as (env, repository),
+        open_archive(call, configured_repo(call, archive)) as (files, repository),
     ):
         request = Request(
             target.parse(),
@@ -71,6 +72,7 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
             to=empty,
             as_new_cluster=True,
         )
+        env = file_env(files)
         plan = prepare(env, request, repository)
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:

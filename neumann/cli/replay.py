@@ -36,6 +36,7 @@ from neumann.recovery.coverage import NO_CLUSTER, other_rows
 from neumann.recovery.entries import EntrySummary, entries_around
 from neumann.recovery.plan import Plan, Request
 from neumann.recovery.restore import PeerReplies, RestoreReport, ask_peers, carry_out
+from neumann.runtime import file_env
 
 
 @verb("wal-replay", "backup-restore", "restore")
@@ -87,8 +88,8 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
     log although the log was archived.
     """
     request = _request(call, dry_run=dry_run, **given)
-    with changing(request.root), open_archive(call, request.repo) as (env, repository):
-        facts, report = _run(call, env, repository, request, dry_run, yes)
+    with changing(request.root), open_archive(call, request.repo) as (files, repository):
+        facts, report = _run(call, file_env(files), repository, request, dry_run, yes)
     if report is None:
         text = "\n".join([*plan_lines(facts), "the same command without --dry-run will reach this point"])
         call.show({"dry_run": True, "plan": facts}, lambda: text)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
-from neumann.backends.router import is_cold, parallel_reads, require_warm
+from neumann.backends.router import is_cold, is_plain_file, parallel_reads, require_warm
 from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file
 from neumann.env.scratch import Spool
@@ -103,8 +103,9 @@ class Catalog:
     were. A `known` segment is not read for its headers if it still has its size. With `for_replay`, all
     downloads are kept, because the replay reads them again.
 
-    `histories` has each timeline that a history file or `add_history` names. `problems` has the corrupt files
-    that were loaded so far. `is_empty`: the directory has no segment, intact or corrupt.
+    `names` is the listing. `histories` has each timeline that a history file or `add_history` names.
+    `problems` has the corrupt files that were loaded so far. `is_empty`: the directory has no segment, intact
+    or corrupt.
     """
 
     def __init__(
@@ -124,7 +125,7 @@ class Catalog:
         self.unknown: list[str] = []
         self.retired: set[Timeline] = set()
         self._disk = disk
-        self._is_remote = parallel_reads(disk, directory) > 1
+        self._is_remote = not is_plain_file(disk, directory)
         self._prefetcher = prefetcher or Prefetcher(disk, parallel_reads(disk, directory))
         self._spool = Spool(spills=for_replay)
         self._paths: dict[_Key, list[str]] = {}  # the files that may hold a segment, best first
@@ -138,6 +139,7 @@ class Catalog:
         self._parts = self._read_parts(listed)
         if self._parts:
             listed = disk.list(directory)
+        self.names = listed
         for name in listed:
             self._look_at(name)
         self.is_empty = not self._paths and not self._parts
@@ -389,7 +391,9 @@ class Catalog:
         return is_archived and self._known[key].bytes == self.listed_bytes(*key)
 
     def _needs_file(self, key: _Key, bodies: bool) -> bool:
-        if key not in self._loaded or key in self._unread:
+        if key in self._unread:
+            return bodies
+        if key not in self._loaded:
             return bodies or not self._is_known(key)
         if (segment := self._loaded[key]) is None:
             return key in self._cold

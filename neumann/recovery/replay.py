@@ -22,7 +22,7 @@ from itertools import islice
 from operator import ge
 from typing import Any, NamedTuple
 
-from neumann.backends.router import require_warm
+from neumann.backends.router import is_cold, require_warm
 from neumann.env import helpers
 from neumann.env.doors import Disk, Files
 from neumann.env.files import size_of
@@ -243,7 +243,7 @@ def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
     """Read every table of a snapshot. Corrupt if one does not match the manifest, FileNotFoundError if one is
     missing."""
     paths = {ref: table_path(files, directory, ref.digest) for ref in manifest.tables}
-    require_warm(files, paths.values())
+    require_warm(files, [path for path in paths.values() if is_cold(files, path)])
     for ref, path in paths.items():
         Table(files, path, ref).check()
 

@@ -22,6 +22,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from neumann.backends.prefetch import read_each
 from neumann.env.doors import Disk, Files
 from neumann.env.files import link_over, read_file, write_new
 from neumann.errors import Corrupt, FormatTooNew, NotFound
@@ -85,8 +86,9 @@ def list_published(disk: Files, directory: str) -> list[Published]:
     found: dict[str, Published] = {}
     pool = _pool(directory)
     pooled = frozenset(disk.list(pool))
-    for path in _places(disk, directory):
-        published = _look_at(disk, path, pool, pooled)
+    for published in read_each(
+        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _places(disk, directory)
+    ):
         known = found.get(published.id)
         if known is None or (published.complete and not known.complete):
             found[published.id] = published
@@ -272,13 +274,14 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
     in `pool`."""
     size = 0
     present: set[str] = set()
-    for name in _names(disk, path):
+    listed = _names(disk, path)
+    for name in listed:
         with contextlib.suppress(FileNotFoundError):
             stat = disk.stat(f"{path}/{name}")
             if stat.kind == "file" and (names.parse_table(name) or name == names.MANIFEST):
                 size += stat.size_bytes
                 present.add(name)
-    asked = disk.exists(f"{path}/{ASKED}")
+    asked = ASKED in listed
     try:
         data = read_file(disk, f"{path}/{names.MANIFEST}")
         manifest = manifest_format.decode(data, f"{path}/{names.MANIFEST}")

@@ -10,13 +10,14 @@ from typing import Any
 import click
 
 from neumann.archive.sources import Source
+from neumann.backends.router import Backends
 from neumann.backup import verify as engine
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, verb
-from neumann.cli.directories import ask_cluster, open_repository, places, repo_option
+from neumann.cli.directories import ask_cluster, open_repository, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
 from neumann.recovery.catalog import exit_code_of
@@ -86,12 +87,14 @@ def drill(call: Call, repo: str | None, textfile: str | None) -> None:
     _show(call, report, engine.FULL_DRILL)
 
 
-def check(call: Call, repository: RepositoryFiles | Source, scope: Scope) -> Verification:
-    """Run the verification engine, with a progress bar."""
+def check(
+    call: Call, repository: RepositoryFiles | Source, scope: Scope, files: Backends | None = None
+) -> Verification:
+    """Run the verification engine, with a progress bar. A Source is read through `files`."""
     if scope.restore:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
     cluster = ask_cluster(call) if scope.log else NO_CLUSTER
-    with places() as files, output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
+    with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
 
 

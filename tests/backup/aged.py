@@ -1,0 +1,66 @@
+"""Writes the repository of a cluster that ran for days, in seconds: a segment a minute, a backup a day."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+from neumann.backends.router import Backends
+from neumann.backup.checks import READ, Check, write_check
+from neumann.backup.known_log import remember_log
+from neumann.backup.repository import RepositoryFiles
+from neumann.env.disk import RealDisk
+from neumann.format import command, frame, history, manifest, names, segment, special
+from neumann.format.manifest import Archiving
+from neumann.format.table import Version
+from neumann.recovery.adopt import empty_base
+from neumann.store.table_writer import write_table
+
+TABLE, LAST_POINT = "t", "last"
+_START_NS, _MINUTE_NS = 1_700_000_000 * 10**9, 60 * 10**9
+_BLOCK_BYTES, _ROWS_A_SEGMENT, _KEYS = 32 * 1024, 20, 10_000
+
+
+def time_of(number: int) -> int:
+    """The time of the writes in the segment with this number, counted from 0."""
+    return _START_NS + (number + 1) * _MINUTE_NS
+
+
+def write_aged(root: Path, segments: int, per_backup: int) -> int:
+    """Returns the number of rows. The newest `per_backup` segments follow the last backup, and no cache knows
+    them: it is the worst hour of the day. The last one has the restore point LAST_POINT."""
+    disk, rng = RealDisk(), random.Random(1)
+    for name in (names.WAL, names.TABLES):
+        (root / name).mkdir(parents=True)
+    repository = RepositoryFiles(Backends(disk), str(root), b"aged")
+    base = empty_base("n1", "h1:7878", b"s" * 16, _START_NS, b"c" * 16, 7, _BLOCK_BYTES)
+    timeline, last, rows = base.history.timeline, base.point, dict[str, Version]()
+    (root / names.WAL / names.history_name(timeline)).write_bytes(history.encode(base.history))
+    for number in range(segments):
+        first, time_ns, puts = last.index + 1, time_of(number), []
+        for index in range(first, first + _ROWS_A_SEGMENT):
+            key, value = f"k{rng.randrange(_KEYS):05}", command.pack_value(rng.randbytes(50).hex())
+            rows[command.row_key(TABLE, key)] = value, index, time_ns
+            puts.append(command.encode_put(TABLE, key, value))
+        data = frame.encode(frame.Kind.DATA, first, 1, time_ns, last.chain, puts)
+        kind, body = special.encode(special.Marker(seal=True, name=LAST_POINT * (number == segments - 1)))
+        seal = frame.encode(kind, data.header.last_index + 1, 1, time_ns + 1, data.header.end.chain, [body])
+        head = segment.SegmentHeader(base.history.cluster_id, timeline, first, last.term, last.chain)
+        path = root / names.WAL / names.segment_name(timeline, first)
+        path.write_bytes(segment.encode_header(head) + data.data + seal.data)
+        last = seal.header.end
+        if (remaining := segments - number - 1) and not remaining % per_backup:
+            table = write_table(disk, str(root / names.TABLES), sorted(rows.items()), _BLOCK_BYTES)
+            assert table is not None
+            state = base._replace(
+                point=last, time_ns=time_ns + 1, tables=(table,), archiving=Archiving(True, last.index)
+            )
+            repository.write(
+                f"{names.SNAPSHOTS}/{state.snapshot_id}/{names.MANIFEST}", manifest.encode(state)
+            )
+            write_check(
+                repository, Check(state.snapshot_id, READ, time_ns, "", str(timeline), last.index, time_ns)
+            )
+            if remaining == per_backup:
+                remember_log(repository)
+    return len(rows)
