@@ -17,8 +17,24 @@ HERE = Path(__file__).parent
 STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.json"))
 
 
-def test_the_files_of_the_first_release_are_there() -> None:
-    assert HERE / "v1.tar.gz" in STORED and HERE / "v1-surface.json" in SURFACES
+def test_the_files_of_every_release_are_there() -> None:
+    assert [path.name for path in STORED] == ["v1.tar.gz", "v2.tar.gz"]
+    assert [path.name for path in SURFACES] == ["v1-surface.json", "v2-surface.json"]
+
+
+@pytest.mark.parametrize("layout", ["repo", "bucket"])
+def test_a_protected_repository_is_intact_and_restores(layout: str, tmp_path: Path) -> None:
+    must(["tar", "-xzf", HERE / "repositories-v2.tar.gz", "-C", tmp_path])
+    expected, repo = (
+        json.loads((tmp_path / "expected.json").read_text()),
+        neumann.Repository(tmp_path / layout),
+    )
+    [named] = [backup for backup in repo.list().backups if backup.name == "named"]
+    assert named.id == expected["backup"] and (named.pin is not None or layout == "bucket")
+    assert repo.verify("restore").problems == []
+    for name, target in (("restore_point", {"until_name": data.POINT}), ("end", {"until": "latest"})):
+        restored = repo.restore(tmp_path / name, as_new_cluster=True, **target)
+        assert {"total_entries": restored.rows, "content_digest": restored.content_digest} == expected[name]
 
 
 @pytest.mark.parametrize("tarball", STORED, ids=lambda path: path.name)
