@@ -267,7 +267,8 @@ def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty):
     first, second = boxes(browser, "#picture .window")
     assert first["left"] < between["left"] < second["left"] + 3 and between["right"] < last["right"]
     assert second["right"] <= last["right"], "nothing after the last gap can be restored"
-    browser.click("#picture .gap")
+    browser.run("picture.onmousedown = () => picture.replaceChildren(picture.firstChild.cloneNode(true))")
+    browser.click("#picture .gap")  # as if a redraw came between press and release
     assert texts(browser, "#obstacle") != [""] and browser.run("return how.hidden")
 
 
@@ -359,3 +360,25 @@ def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
         browser.wait("snapshot.checkVisibility()")
         browser.click("#snapshot")
         browser.wait("done.className == 'trouble' && !main.hidden")
+
+
+def test_back_up_now(browser, tmp_path):
+    repo = tmp_path / "repo"
+    repo.mkdir()
+    with Cluster(tmp_path, ("n1",), {"backup": {"protect": str(repo)}}) as protected:
+        [member] = protected.members
+        protected.start("--bootstrap")
+        protected.wait_for(lambda status: status["protection"]["last_verification"], "a first backup", 120)
+        member.must_request("PUT", "/kv/t/k", 1)
+        browser.resize(1200, 900)
+        show(browser, member.admin_url)
+        browser.wait("backups.rows.length == 1")
+        browser.click("#backup-now")
+        browser.wait("done.innerText.endsWith(' is complete')")
+        taken = browser.run("return done.innerText").split()[1]
+        listed = json.loads(member.must_admin("backup-list", "--format", "json"))["backups"]
+        assert (listed[0]["id"], listed[0]["rows"]) == (taken, 1)
+        browser.wait(f"backups.rows[0].innerText.includes('{taken}')")
+        browser.type("#name", "now\ue007")
+        browser.wait("document.querySelector('#picture .restore-point')")
+        assert not boxes(browser, "#picture .gap")

@@ -10,7 +10,7 @@ const UNPROTECTED = "This cluster has no WAL archive. To protect it, set "
   + '[backup] protect = "s3://backups/neumann" (or a directory, or host:path) on every node.';
 const NO_REPOSITORY = "To see what can be restored, set [backup] repo to the location of the archive.";
 
-let listingDue = 0, lastBackupTime = "", isBackupRequested = false, isPolling = false;
+let listingDue = 0, lastBackupTime = "", isBackupRequested = false, isListing = false, isPolling = false;
 
 // --- status, members and rates -------------------------------------------------------------------
 
@@ -83,7 +83,7 @@ function showRecovery() {
   ].filter(Boolean).join(" "));
   update(at("trouble"), [...new Set(problems)].filter(Boolean).map((problem) => element("li", {}, problem)));
   at("backup-now").disabled = !protection;
-  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup.";
+  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup-create.";
   at("history").hidden = at("span").hidden = !listing?.lines.length;
   draw();
 }
@@ -115,7 +115,7 @@ function noticeBackup() {
   const last = status.protection?.last_backup;
   if (!last || last.time === lastBackupTime) return;
   lastBackupTime = last.time;
-  if (listingDue < Infinity) listingDue = 0;
+  listingDue = 0;
   if (!isBackupRequested) return;
   isBackupRequested = false;
   at("done").className = last.error ? "trouble" : "";
@@ -125,7 +125,7 @@ function noticeBackup() {
 // Listing a large or remote repository is slow. Nothing waits for it, and a slow one is listed less often.
 async function refreshListing() {
   const started = performance.now();
-  listingDue = Infinity;
+  [listingDue, isListing] = [Infinity, true];
   let missing = "";
   try {
     listing = await request("/admin/backups");
@@ -137,6 +137,8 @@ async function refreshListing() {
       return;
     }
     [listing, missing] = [null, `The repository cannot be listed: ${error.message}`];
+  } finally {
+    isListing = false;
   }
   listingDue = Math.min(listingDue, started + Math.max(LISTING_EVERY_MS, 5 * (performance.now() - started)));
   put(at("missing"), missing);
@@ -159,7 +161,7 @@ async function refresh() {
   writes.show(status.commit_index, status.timeline);
   reads.show(gets.reduce((sum, [, number]) => sum + Number(number), 0), started);
   noticeBackup();
-  if (performance.now() >= listingDue) refreshListing();
+  if (!isListing && performance.now() >= listingDue) refreshListing();
   showRecovery();
 }
 
@@ -230,8 +232,11 @@ at("flush").onclick = ({ target }) => act(target, "/admin/archive/flush", {},
   (result) => `the archive has everything up to index ${result.archived_through}`);
 at("point").onsubmit = (event) => {
   event.preventDefault();
-  act(event.submitter, "/admin/restore-points", { name: at("name").value },
-    ({ time, index }) => `restore point at ${time}, index ${index}`);
+  const name = at("name").value;
+  act(event.submitter, "/admin/restore-points", { name }, ({ time, index }) => {
+    addedPoints.push({ name, time, index, timeline: status.timeline });
+    return `restore point at ${time}, index ${index}`;
+  });
 };
 addEventListener("hashchange", showView);
 setInterval(poll, 1000);

@@ -6,6 +6,7 @@ const STATES = { lives: "current", left: "superseded by a restore", ended: "fenc
 const CHECKS = { read: "verification", restore: "restore test", drill: "drill" };
 
 let chosen = null, lanes = [];
+const addedPoints = []; // restore points from this page, which a cached listing lacks
 
 const on = (line, list) => (list ?? []).filter((each) => each.timeline === line.timeline);
 const span = (first, last, more) => ({ first, last, from: ms(first), to: ms(last), ...more });
@@ -34,6 +35,7 @@ function gapsOf(line) {
   const windows = windowsOf(line);
   let reached = { last_time: log[0].first_time, last_index: log[0].first_index }, isFirst = true;
   for (const window of windows.filter((each) => each.last_index >= log[0].first_index - 1)) {
+    if (reached.last_index >= log.at(-1).last_index) break; // the listing is older than this window
     if (!isFirst) gaps.push(span(reached.last_time, window.first));
     else if (window.first_index > log[0].last_index) gaps.push(span(log[0].last_time, window.first));
     [reached, isFirst] = [window, false];
@@ -61,8 +63,9 @@ function checkMark(check) {
 // `words` name a marker, `more` describes it. Tracks 0 and 1 are above the bar, 2 is below.
 function marksOf(line) {
   const checks = [...(listing.drills ?? []), ...(listing.checks ?? []).filter((check) => check.error)];
+  const points = new Map(on(line, [...addedPoints, ...(listing.restore_points ?? [])]).map((one) => [one.index, one]));
   return [
-    ...on(line, listing.restore_points).map(({ time, name }) => ({ time, track: 0, symbol: "restore-point",
+    ...[...points.values()].map(({ time, name }) => ({ time, track: 0, symbol: "restore-point",
       kind: "restore-point", words: `restore point "${visible(name)}"`, until: ["--until-name", name] })),
     ...on(line, listing.backups).map(backupMark),
     ...on(line, checks.map(checkMark)),
@@ -240,7 +243,8 @@ function listEvents() {
   update(at("times"), events.filter((event) => !isBad(event)).map(({ time, words }) => new Option(words, time)));
 }
 
-at("picture").onclick = pick;
+// Not onclick: a redraw between press and release replaces the pressed element, and the click is lost.
+at("picture").onpointerup = (event) => event.button === 0 && pick(event);
 at("moment").onchange = enter;
 at("span").onchange = draw;
 addEventListener("resize", draw);
