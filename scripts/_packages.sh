@@ -57,3 +57,9 @@ provide() {
     echo "$0: not installed: ${missing[*]}" >&2
     return 1
 }
+
+# MinIO is the second S3 implementation of the tests. Debian does not package it, but conda-forge does.
+provide_minio() {
+    command -v minio >/dev/null || [[ -x .cache/minio/bin/minio ]] ||
+        micromamba create --quiet --yes --prefix "$PWD/.cache/minio" --channel conda-forge minio-server >&2
+}

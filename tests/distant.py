@@ -17,6 +17,10 @@ import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+import botocore.exceptions
+import botocore.session
 
 from tests import tools
 from tests.ports import free_ports
@@ -122,6 +126,69 @@ def store() -> Iterator[Store]:
         request = urllib.request.Request(f"http://127.0.0.1:{port}/{BUCKET}", method="PUT")
         urllib.request.urlopen(request).close()
         yield Store(port)
+    finally:
+        process.kill()
+        process.wait()
+
+
+@dataclass(frozen=True)
+class Minio(Store):
+    """A MinIO server. Unlike moto, it checks signatures and policies. Its bucket has Object Lock."""
+
+    @property
+    def environ(self) -> dict[str, str]:
+        return {**super().environ, "AWS_SECRET_ACCESS_KEY": "test-secret"}
+
+    def client(self, service: str = "s3") -> Any:
+        """A botocore client with the server's root credentials."""
+        return botocore.session.Session().create_client(
+            service,
+            endpoint_url=self.environ["AWS_ENDPOINT_URL"],
+            region_name=self.environ["AWS_DEFAULT_REGION"],
+            aws_access_key_id=self.environ["AWS_ACCESS_KEY_ID"],
+            aws_secret_access_key=self.environ["AWS_SECRET_ACCESS_KEY"],
+        )
+
+    def limited_to(self, policy: str) -> dict[str, str]:
+        """An environment with temporary credentials that have only what an IAM policy allows."""
+        role = {"RoleArn": "arn:aws:iam::000000000000:role/test", "RoleSessionName": "test"}
+        given = self.client("sts").assume_role(**role, Policy=policy)["Credentials"]
+        return self.environ | {
+            "AWS_ACCESS_KEY_ID": given["AccessKeyId"],
+            "AWS_SECRET_ACCESS_KEY": given["SecretAccessKey"],
+            "AWS_SESSION_TOKEN": given["SessionToken"],
+        }
+
+
+@contextlib.contextmanager
+def minio(root: Path) -> Iterator[Minio]:
+    """A MinIO server with its files in `root`. `provide_minio` in scripts/_packages.sh installs it."""
+    installed = Path(__file__).resolve().parents[1] / ".cache/minio/bin/minio"
+    program = str(installed) if installed.exists() else "minio"
+    tools.require(program)
+    server = Minio(*free_ports(1))
+    environ = {
+        "HOME": str(root),
+        "MINIO_ROOT_USER": server.environ["AWS_ACCESS_KEY_ID"],
+        "MINIO_ROOT_PASSWORD": server.environ["AWS_SECRET_ACCESS_KEY"],
+        "MINIO_BROWSER": "off",
+        "MINIO_UPDATE": "off",  # else it asks its maker for a newer release
+        "PATH": os.environ["PATH"],
+    }
+    with open(root / "minio.log", "wb") as log:
+        command = [program, "server", "--address", f"127.0.0.1:{server.port}", str(root / "data")]
+        process = subprocess.Popen(command, env=environ, stdout=log, stderr=log)
+    try:
+        _wait_for(server.port, process)
+        deadline = time.monotonic() + _START_S
+        while True:
+            try:
+                server.client().create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
+                break
+            except botocore.exceptions.ClientError:  # it listens before it is initialized
+                if time.monotonic() > deadline:
+                    raise
+        yield server
     finally:
         process.kill()
         process.wait()

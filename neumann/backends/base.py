@@ -150,7 +150,7 @@ class Backend(ABC):
         paths = [self.path(key) for key in keys]
         return ColdObject(
             f"needed objects are in cold storage: {', '.join(paths)}",
-            remedy=f"{self.thaw_command(paths)}; then wait until they are readable, and try again",
+            remedy=f"{self.thaw_command(paths)}; then wait until they are readable and try again",
             detail={"paths": paths},
         )
 

@@ -153,13 +153,17 @@ class Keyring:
                 )
 
     def _load(self) -> tuple[bytes, bytes] | None:
-        # Objects first: a writer creates the key before them, so the key of any listed object is found.
-        directories = [name for name in self._storage.list(names.ENCRYPTED) if not name.startswith("key.")]
-        if intact := [copy for name in COPIES if (copy := self._read(name))]:
+        if intact := self._intact():
             return self._unwrap(intact)
-        if any(self._storage.list(f"{names.ENCRYPTED}/{name}", limit=1) for name in directories):
-            raise self._lost()
-        if any(self._storage.exists(name) for name in COPIES) and not self._read(COPIES[0]):
+        found = self._storage.list(names.ENCRYPTED)
+        is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in found) or any(
+            self._storage.list(f"{names.ENCRYPTED}/{name}", limit=1)
+            for name, entry in found.items()
+            if entry.kind == "directory"
+        )
+        if is_used and (intact := self._intact()):  # another writer has just created it
+            return self._unwrap(intact)
+        if is_used:
             raise self._lost()
         if any(self._storage.list(name, limit=1) for name in (names.WAL, names.SNAPSHOTS, names.TABLES)):
             raise WrongKey(
@@ -167,6 +171,9 @@ class Keyring:
                 remedy="give --encryption-key-file ''; backup-copy --target-key-file makes an encrypted copy",
             )
         return None
+
+    def _intact(self) -> list[bytes]:
+        return [copy for name in COPIES if (copy := self._read(name))]
 
     def _read(self, name: str) -> bytes:
         """One copy; empty if it is missing or corrupt."""

@@ -114,8 +114,17 @@ class S3Backend(Backend):
                 is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
                 found[one["Key"][len(prefix) :]] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
             if not page.get("IsTruncated") or (limit is not None and len(found) > limit):
-                return {name: found[name] for name in sorted(one for one in found if one > after)[:limit]}
+                break
             more = {"ContinuationToken": page["NextContinuationToken"]}
+        if directories := {name for name, entry in found.items() if entry is DIRECTORY}:
+            # A versioned bucket may still list a prefix whose objects are all deleted.
+            below = self._request("list_objects_v2", key, Prefix=prefix)
+            if not below.get("IsTruncated"):
+                directories -= {
+                    one["Key"][len(prefix) :].partition("/")[0] for one in below.get("Contents", ())
+                }
+                found = {name: entry for name, entry in found.items() if name not in directories}
+        return {name: found[name] for name in sorted(one for one in found if one > after)[:limit]}
 
     def stat(self, key: str) -> Entry:
         if not self._key(key):

@@ -13,7 +13,23 @@ from neumann.env.disk import RealDisk
 from tests import distant
 from tests.backends.memory import FILE_SYSTEM, MemoryBackend
 
-KINDS = ["directory", "ssh", "s3", "memory", "memory with links", "directory, encrypted", "s3, encrypted"]
+KINDS = [
+    "directory",
+    "ssh",
+    "s3",
+    "minio",
+    "memory",
+    "memory with links",
+    "directory, encrypted",
+    "s3, encrypted",
+]
+SERVERS = {"ssh": "host", "s3": "bucket", "minio": "minio"}
+
+
+@pytest.fixture(scope="session")
+def minio(tmp_path_factory):
+    with distant.minio(tmp_path_factory.mktemp("minio")) as server:
+        yield server
 
 
 @pytest.fixture
@@ -33,8 +49,8 @@ def backend(request, backends, key_file, tmp_path, monkeypatch):
     kind, _, encrypted = request.param.partition(", ")
     location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
-    if kind in ("ssh", "s3"):
-        for name, value in request.getfixturevalue("host" if kind == "ssh" else "bucket").environ.items():
+    if kind in SERVERS:
+        for name, value in request.getfixturevalue(SERVERS[kind]).environ.items():
             monkeypatch.setenv(name, value)
         location = f"{distant.ALIAS}:{location}" if kind == "ssh" else f"s3://{distant.BUCKET}/{uuid.uuid4()}"
     elif kind == "memory":

@@ -115,7 +115,7 @@ def test_deleting(backend):
     assert len(backend.list("snapshots/1-1")) == 2
     backend.remove_all(keys)
     backend.remove_directory("snapshots/1-1")
-    assert not backend.exists("snapshots/1-1")
+    assert not backend.exists("snapshots/1-1") and "1-1" not in backend.list("snapshots")
     assert not backend.capabilities.hard_links or backend.read(f"snapshots/2-1/{table}").data == b"data"
 
 

@@ -7,6 +7,7 @@ import hashlib
 import http.client
 import http.server
 import logging
+import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,21 +16,24 @@ import pytest
 
 from neumann.backends import s3 as objects
 from neumann.backends.s3 import S3Backend
-from neumann.errors import ConfigError
-from tests import distant
+from neumann.env.files import read_file
+from neumann.errors import AccessDenied, ColdObject, ConfigError
+from tests import distant, tools
 
 THERE = f"s3://{distant.BUCKET}/objects"
+STATUS = {"NotImplemented": 501, "AccessDenied": 403, "PreconditionFailed": 412}
 
 
 class Front(http.server.ThreadingHTTPServer):
     """Passes requests on to a store, and keeps the headers of the puts. `refuses` names headers that this
-    store does not know."""
+    store does not know. `rule` returns the error code for a request, or "" to pass it on."""
 
     def __init__(self, port: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.store_port = port
         self.puts: list[dict[str, str]] = []
         self.refuses: set[str] = set()
+        self.rule = lambda method, path, headers: ""
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -42,9 +46,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         sent = {name.lower(): value for name, value in self.headers.items()}
         if self.command == "PUT":
             front.puts.append(sent)
-        if front.refuses & sent.keys():
-            code = b"<Error><Code>NotImplemented</Code><Message>A header is not implemented</Message></Error>"
-            self._answer(501, {}, code)
+        code = "NotImplemented" if front.refuses & sent.keys() else front.rule(self.command, self.path, sent)
+        if code:
+            self._answer(STATUS[code], {}, f"<Error><Code>{code}</Code></Error>".encode())
             return
         connection = http.client.HTTPConnection("127.0.0.1", front.store_port)
         connection.request(self.command, self.path, body, sent)
@@ -55,7 +59,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         connection.close()
         self._answer(response.status, headers, data)
 
-    do_GET = do_PUT = do_HEAD = do_DELETE = _pass_on
+    do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = _pass_on
 
     def _answer(self, status: int, headers: dict[str, str], data: bytes) -> None:
         self.send_response(status)
@@ -109,6 +113,83 @@ def test_a_store_without_conditional_puts(front: Front, caplog: pytest.LogCaptur
     assert [record.getMessage() for record in caplog.records] == [
         "s3://backups has no conditional puts: let only one program write there"
     ]
+
+
+def test_a_store_that_compares_etags_without_quotes(front):
+    """Ceph and DigitalOcean Spaces do."""
+
+    def rule(method, path, headers):
+        if "if-match" in headers and not headers["if-match"].startswith('"'):
+            headers["if-match"] = f'"{headers["if-match"]}"'
+            return ""
+        return "PreconditionFailed" if "if-match" in headers else ""
+
+    front.rule, backend = rule, S3Backend(THERE)
+    backend.write("unquoted", b"one")
+    old = backend.read("unquoted")
+    backend.replace("unquoted", b"two", old)
+    with pytest.raises(FileExistsError):
+        backend.replace("unquoted", b"three", old)
+    assert backend.read("unquoted").data == b"two"
+
+
+def test_all_parts_but_the_last_have_one_size(front, monkeypatch):
+    """Cloudflare R2 requires it."""
+    part = 5 * 1024 * 1024
+    monkeypatch.setattr(objects, "PART_BYTES", part)
+    upload, sizes = S3Backend(THERE).upload("large"), []
+    for size in (part - 1, 100, part + 7):
+        upload.write(bytes(size))
+    upload.commit(lambda file: sizes.append(file.size()))
+    assert [int(put["content-length"]) for put in front.puts] == [part, part, 106]
+    assert sizes == [2 * part + 106]
+
+
+@pytest.mark.parametrize("code", ["AccessDenied", "NotImplemented"])
+def test_listing_uploads_and_deleting_in_batches_are_optional(front, code):
+    front.rule = lambda method, path, _: code if "?uploads&" in f"{path}&" or "?delete" in path else ""
+    backend = S3Backend(f"{THERE}/{code}")
+    backend.abort_uploads(2**63)
+    for key in "abc":
+        backend.write(key, b"")
+    backend.remove_all("ab")
+    assert list(backend.list()) == ["c"]
+
+
+def test_only_old_uploads_are_aborted(front, monkeypatch):
+    monkeypatch.setattr(objects, "PART_BYTES", 1)
+    backend = S3Backend(f"{THERE}/abandoned")
+    upload = backend.upload("table")
+    upload.write(b"1")
+    backend.abort_uploads(0)
+    assert backend._request("list_multipart_uploads", "", Prefix="objects/abandoned/")["Uploads"]
+    backend.abort_uploads(2**63)
+    assert "Uploads" not in backend._request("list_multipart_uploads", "", Prefix="objects/abandoned/")
+
+
+def test_a_denied_listing_is_not_an_empty_directory(front):
+    front.rule = lambda method, path, _: "AccessDenied"
+    for ask in (S3Backend(THERE).list, S3Backend(THERE).exists, S3Backend(THERE).read):
+        with pytest.raises(AccessDenied):
+            ask("wal")
+
+
+def test_cold_objects_are_listed_with_a_command_that_thaws_them(front, backends):
+    tools.require("aws")
+    backend = backends.backend(f"{THERE}/cold")
+    for key, storage in (("a", "GLACIER"), ("b", "STANDARD_IA"), ("c", "DEEP_ARCHIVE")):
+        backend._ask("put_object", key, Body=b"data", StorageClass=storage)
+    paths = [backend.path(name) for name in backends.list(backend.location)]
+    with pytest.raises(ColdObject):
+        read_file(backends, paths[0])
+    with pytest.raises(ColdObject) as cold:
+        backends.require_warm(paths)
+    assert cold.value.detail["paths"] == [paths[0], paths[2]]
+    command = cold.value.remedy.partition(": ")[2].rpartition(";")[0]
+    assert f"--endpoint-url http://127.0.0.1:{front.server_port} " in command
+    subprocess.run(["sh", "-ec", command], check=True)
+    backends.require_warm(paths)
+    assert [read_file(backends, path) for path in paths] == [b"data"] * 3
 
 
 def test_the_files_of_the_aws_command(front: Front, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

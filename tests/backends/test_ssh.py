@@ -1,0 +1,43 @@
+"""Reading over ssh: with the host's sftp-server, and without one."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from neumann.backends import ssh
+from neumann.backends.prefetch import Prefetcher
+
+
+@pytest.fixture
+def commands(host, monkeypatch):
+    """The commands that are sent to the host's shell. Each starts processes there."""
+    sent, run = [], ssh._Shell.run
+    monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
+    monkeypatch.setattr(ssh._Shell, "run", lambda shell, script: sent.append(script) or run(shell, script))
+    return sent
+
+
+def test_reading_starts_no_process_for_each_file(backends, commands, tmp_path):
+    contents = [b"%d" % number * 1000 for number in range(100, 400)]
+    for data in contents:
+        (tmp_path / data[:3].decode()).write_bytes(data)
+    directory = f"backup:{tmp_path}"
+    wanted = [(f"{directory}/{name}", entry.size) for name, entry in backends.entries(directory).items()]
+    prefetcher = Prefetcher(backends, 4)
+    prefetcher.announce(wanted)
+    assert [prefetcher.read(path) for path, _ in wanted] == contents
+    assert all(backends.exists(path) for path, _ in wanted)
+    prefetcher.close()
+    assert len(commands) <= 2 + 2 * 4, "the listing, and two commands to start each connection"
+
+
+def test_a_host_without_an_sftp_server_is_read_through_its_shell(backends, commands, tmp_path, monkeypatch):
+    monkeypatch.setattr(ssh, "SERVERS", ("/nonexistent/sftp-server",))
+    data = random.Random(1).randbytes(100_000)
+    (tmp_path / "file").write_bytes(data)
+    backend = backends.backend(f"backup:{tmp_path}")
+    assert backend.read("file").data == data and backend.read_range("file", 99_990, 20) == data[-10:]
+    assert backend.read("missing") is None and not backend.exists("missing")
+    assert any(command.startswith("tail ") for command in commands)
