@@ -22,6 +22,7 @@ PROCEDURES = [
     "protect",
     "majority",
     "rows",
+    "encrypted",
 ]
 
 LOSING_CP = """#!/bin/sh

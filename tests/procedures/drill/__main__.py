@@ -19,6 +19,7 @@ from tests.procedures.drill import (
     archive,
     cold,
     disaster,
+    encrypted,
     full_restore,
     majority,
     pitr,
@@ -39,6 +40,7 @@ PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "protect": protect.run,
     "majority": majority.run,
     "rows": rows.run,
+    "encrypted": encrypted.run,
 }
 FAILURES = (Wrong, CommandFailed, StartFailed, NeumannError, OSError, subprocess.TimeoutExpired)
 """The errors with which a procedure may end; any other is a mistake of the drill itself."""

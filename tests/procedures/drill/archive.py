@@ -32,7 +32,7 @@ def check_end(stage: Stage) -> None:
     if not stage.cluster.running():
         return
     last_file = stage.cluster.leader().status()["archive"]["last_file"]
-    if last_file and not (stage.archive / last_file).exists():
+    if last_file and not (stage.current_archive / last_file).exists():
         raise Wrong(f"the archive has a gap at its end: {last_file} was archived, says the leader")
 
 

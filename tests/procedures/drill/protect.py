@@ -9,21 +9,26 @@ from tests.procedures.cluster import Member
 from tests.procedures.drill.stage import Row, Stage
 
 _WRITES_S = 1.0
-_BACKUP_TIMEOUT_S = 300.0  # it takes only idle time
+BACKUP_TIMEOUT_S = 300.0  # it takes only idle time
+
+
+def reload(stage: Stage) -> None:
+    """Give every node the configuration in `stage.sections`."""
+    peers = {member.id: member.address for member in stage.cluster.members}
+    for member in stage.cluster.members:
+        member.write_config(peers, stage.sections)
+        member.must_admin("reload")
 
 
 def change_over(stage: Stage) -> None:
     """Replace archive_command by `protect`, which goes on with the same archive. Nothing is restarted."""
     if "backup" not in stage.sections:
         stage.sections = {"backup": {"protect": str(stage.backup)}}
-        peers = {member.id: member.address for member in stage.cluster.members}
-        for member in stage.cluster.members:
-            member.write_config(peers, stage.sections)
-            member.must_admin("reload")
+        reload(stage)
     stage.cluster.wait_for(
         lambda status: (status["archive"].get("protect") or {}).get("last_backup"),
         "a backup by itself",
-        _BACKUP_TIMEOUT_S,
+        BACKUP_TIMEOUT_S,
     )
     with stage.users.trickle():
         time.sleep(_WRITES_S)

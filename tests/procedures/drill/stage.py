@@ -53,7 +53,7 @@ class Stage:
     def __init__(self, root: Path, row_count: int) -> None:
         self.root = root
         self.backup = root / "backup"
-        self.archive = self.backup / "wal"
+        self.archive = self.current_archive = self.backup / "wal"
         self.snapshots = self.backup / "snapshots"
         for directory in (self.archive, self.snapshots):
             directory.mkdir(parents=True)
