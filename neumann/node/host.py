@@ -393,9 +393,15 @@ class Host:
         def forget() -> None:
             self.replica = None
 
+        async def flush() -> None:
+            had_failed = replica.failure is not None
+            await replica.archiving.flush()
+            if replica.failure is not None and not had_failed:
+                raise replica.failure
+
         first: tuple[End, ...] = (replica.archiving.close,)
         if hand_over:
-            first = (replica.archiving.flush, *first, replica.hand_over)
+            first = (flush, *first, replica.hand_over)
         await end_all(*first, forget, replica.stop)
 
     def fail(self, error: BaseException) -> None:

@@ -132,6 +132,8 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
         (machine,) = world.machines
         await world.formed()
         await world.write(machine, 3)
+        await world.on(machine, lambda node: node.hand_over())  # archiving the tail writes marks too
+        await world.settled()
         machine.disk.has_no_room = lambda change: change.path == machine.paths.sync_mark
         assert machine.process is not None and machine.node is not None
         with pytest.raises(StorageFailed, match="sync-mark"):
