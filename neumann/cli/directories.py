@@ -185,7 +185,7 @@ def repo_option(function: Any) -> Any:
 
 
 @contextlib.contextmanager
-def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
+def open_repository(call: Call, repo: str | None, *, create: bool = False) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
     from neumann.backup.repository import RepositoryFiles
     from neumann.env.clock import RealEntropy
@@ -194,6 +194,8 @@ def open_repository(call: Call, repo: str | None) -> Iterator[RepositoryFiles]:
     if not name:
         raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
     with places() as files:
+        if create:
+            files.backend(name).make_directory()
         yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES), call.key_file)
 
 

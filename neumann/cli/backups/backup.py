@@ -44,7 +44,7 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
     """
     priority.be_idle()
     with (
-        open_repository(call, repo) as repository,
+        open_repository(call, repo, create=init) as repository,
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
         cluster = RemoteCluster(partial(_over_http, call.node))
