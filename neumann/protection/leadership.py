@@ -46,7 +46,7 @@ _WAIT = "wait a few seconds: neumann-admin cluster-status --wait 30"
 
 
 class Leadership:
-    """See the module. It works from its construction until `close`; `stream.finish` also afterwards."""
+    """See the module. It works from its construction until `cancel`."""
 
     def __init__(self, node: Node, replica: Replica, calls: Calls) -> None:
         self.replica = replica
@@ -140,14 +140,21 @@ class Leadership:
         is_alone = len(self.replica.raft.voters) == 1
         while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
             view = self._watch.view
-            if view is not None and self.stream.index >= through:
+            if view is not None and self.stream.index >= through and not self.stream.garbage:
                 is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
                 if view.fault or not (is_due or self._damage(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
 
-    def unfinished(self) -> str:
-        """Why the repository cannot restore this timeline although it has the newest log; "" if it can."""
+    async def finish(self, through: int) -> None:
+        """Upload the log through this index, after `cancel`."""
+        if self.replica.state.archiving.through <= self._history.base.index:
+            await self.upload("", names.history_name(self._history.timeline))
+        await self.stream.finish(through)
+        if damage := self._known_damage():
+            _log.warning("stopping, and the latest state cannot be restored yet: %s", damage)
+
+    def _known_damage(self) -> str:
         return self._damage(self._watch.view) if self._watch.view is not None else ""
 
     # --- repairs and backups -----------------------------------------------------------------------
@@ -183,7 +190,7 @@ class Leadership:
             if self._steps and step not in self._failures.steps:
                 continue
             # A repair that never helps must not fill the repository with backups.
-            attempts = attempts + 1 if step in self._failures.steps or self.unfinished() else 0
+            attempts = attempts + 1 if step in self._failures.steps or self._known_damage() else 0
             if attempts > 1:
                 await self._pause(attempts)
 

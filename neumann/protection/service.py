@@ -12,6 +12,7 @@ from neumann.protection.calls import Calls
 from neumann.protection.jobs import backends_of
 from neumann.protection.leadership import Leadership
 from neumann.replica.replica import Replica
+from neumann.upkeep.context import Context
 
 _log = logging.getLogger("neumann.protection")
 _POLL_S, _UNUSED_POLL_S = 0.05, 2.0
@@ -28,7 +29,6 @@ class Protection:
         self._node = node
         self._calls = Calls(node.env)
         self._leadership: Leadership | None = None
-        self._replica: Replica | None = None
         self._is_leading = False
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
@@ -36,7 +36,9 @@ class Protection:
     def start(self) -> None:
         """Attach to the node. `Node.stop` archives the tail of the log and then closes this."""
         self._node.host.protector = self
-        self._tasks.append(asyncio.get_running_loop().create_task(self._supervise()))
+        self._tasks = [
+            asyncio.get_running_loop().create_task(work) for work in (self._supervise(), self._warm_up())
+        ]
 
     async def close(self) -> None:
         """Stop all work. The node calls this."""
@@ -45,8 +47,6 @@ class Protection:
         self._calls.close()
 
     async def _supervise(self) -> None:
-        if self._node.config.backup.protect:
-            await self._warm_up()
         while True:
             self._current()
             await asyncio.sleep(_POLL_S if self._node.config.backup.protect else _UNUSED_POLL_S)
@@ -54,6 +54,8 @@ class Protection:
     async def _warm_up(self) -> None:
         """Load the backend on a follower too. After an election, that time would add to the data loss."""
         env, config = self._node.env, self._node.config.backup
+        if not config.protect:
+            return
         try:
             await self._calls.run(lambda: backends_of(env).backend(config.protect), _WARM_UP_PATIENCE_S)
         except NeumannError as error:
@@ -62,7 +64,6 @@ class Protection:
     def _current(self) -> Leadership | None:
         """Start or end the leader's work as the node's role and configuration require."""
         replica, config, old = self._node.replica, self._node.config.backup, self._leadership
-        self._replica = replica or self._replica  # the node forgets it before `finish`
         if replica is None or replica.has_ended or replica.raft.role != "leader" or self._is_closed:
             replica = None
         if replica is not None and not (config.protect and replica.archiving.is_active):
@@ -87,10 +88,7 @@ class Protection:
     # --- Protector ---------------------------------------------------------------------------------
 
     async def upload(self, path: str, name: str) -> None:
-        leadership = self._current()
-        if leadership is None and self._replica is not None and self._replica.has_ended:
-            leadership = await self._last(self._replica)
-        if leadership is None:
+        if (leadership := self._current()) is None:
             raise Unavailable("this node does not lead")
         await leadership.upload(path, name)
 
@@ -111,18 +109,11 @@ class Protection:
         if (leadership := self._current()) is not None:
             await leadership.flush()
 
-    async def _last(self, replica: Replica) -> Leadership:
-        """The ended leadership of a halted replica, whose stream can still upload."""
+    async def finish(self, replica: Context, through: int) -> None:
+        assert isinstance(replica, Replica)
         await self._end_leadership()
         last = self._leadership
         if last is None or not last.serves(replica):
-            last = self._leadership = Leadership(self._node, replica, self._calls)
+            last = Leadership(self._node, replica, self._calls)
             await asyncio.gather(*last.cancel(), return_exceptions=True)
-        return last
-
-    async def finish(self, through: int) -> None:
-        assert self._replica is not None
-        last = await self._last(self._replica)
-        await last.stream.finish(through)
-        if damage := last.unfinished():
-            _log.warning("stopping, and the latest state cannot be restored yet: %s", damage)
+        await last.finish(through)

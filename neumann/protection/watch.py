@@ -24,7 +24,6 @@ _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
 _CONFLICT_AGAIN_S = 60.0
-_CLEAN_S = 1.0
 _CLEAN_MAX = 1000
 
 
@@ -224,7 +223,7 @@ class Watch:
         """Delete the parts that segments have replaced. Runs until cancelled."""
         garbage = self._stream.garbage
         while True:
-            await asyncio.sleep(_CLEAN_S)
+            await asyncio.sleep(2 * POLL_S)
             if not garbage or not self._stream.is_attached:
                 continue
             going = sorted(garbage)[:_CLEAN_MAX]
@@ -232,6 +231,7 @@ class Watch:
                 await self._calls.run(partial(self._remove, going), _REMOTE_INTERVAL_S)
             except NeumannError as error:
                 self._failures.add("cleanup", error)
+                await asyncio.sleep(_RETRY_S)
             else:
                 garbage.difference_update(going)
                 self._failures.clear("cleanup")

@@ -71,7 +71,7 @@ class Protector(Protocol):
         """Wait until the repository can restore all that is committed, or until an attempt fails."""
         ...
 
-    async def finish(self, through: int) -> None:
+    async def finish(self, replica: Context, through: int) -> None:
         """Upload the log through this index from the halted replica; else NeumannError or OSError."""
         ...
 
@@ -214,12 +214,10 @@ class LeaderArchiving:
             return
         try:
             async with asyncio.timeout_at(self._deadline_s):
-                if not await archiver.push_history_at_shutdown():
-                    raise Unavailable(archiver.status.last_error)
                 if self._log.settings().command:
                     await self._push_tail(through)
                 elif (protector := self._log.protector()) is not None:
-                    await protector.finish(through)
+                    await protector.finish(context, through)
         except (NeumannError, OSError) as error:
             _log.warning(
                 "the log through index %d could not be archived before the shutdown: %s. Keep %s until the "
@@ -231,6 +229,8 @@ class LeaderArchiving:
 
     async def _push_tail(self, through: int) -> None:
         context, after = self._context, self.archiver.pushed_through
+        if not await self.archiver.push_history_at_shutdown():
+            raise Unavailable(self.archiver.status.last_error)
         if after < context.wal.base.index:
             raise Unavailable(f"this node's log begins after index {after + 1}")
         for segment in context.wal.segments():
