@@ -24,6 +24,14 @@ groups:
           summary: "{{ $labels.instance }} does not serve: {{ $labels.reason }}"
           description: >-
             `curl .../health` on it tells what to do. Runbook: "What happened".
+      - alert: NeumannDegraded
+        expr: max(neumann_cluster_safe) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has been DEGRADED for 15 minutes
+          description: >-
+            `neumann-admin status` prints the cause and the remedy. Runbook: "Look first".
       - alert: NeumannNodeDown
         expr: up{job="neumann"} == 0
         for: 1m
@@ -96,28 +104,31 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The archive has a declared break
+          summary: The archive has a gap, or its volume is missing
           description: >-
-            No moment between the break and the next backup can be reached. `neumann-admin wal-list` names
-            both; type `neumann-admin backup-create` now. Runbook: "The archive fails".
+            The latest state may not be restorable. `neumann-admin status` prints the cause and the remedy.
+            Runbook: "The archive fails".
+      # These alert on the state. The rate of a failure counter falls as the pauses between attempts grow.
       - alert: NeumannProtectionFails
-        expr: sum by (verb) (increase(neumann_backup_failures_total[1h])) > 3
+        expr: max(neumann_protection_ok) == 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.verb }} fails again and again"
+          summary: Automatic protection has had a problem for five minutes
           description: >-
-            `[backup] protect` runs it by itself, and the leader's log says why it fails. Without wal-receive the
-            loss of all nodes would cost a minute of writes. Runbook: "The archive fails".
+            `neumann-admin status` prints the cause and the remedy, and neumann_protection_problem names the step.
+            Runbook: "The archive fails".
+      # The timestamp is 0 if no backup was ever verified, so that fires too.
       - alert: NeumannBackupOld
-        expr: time() - max(neumann_backup_last_verified_timestamp_seconds > 0) > 36 * 3600
+        expr: >-
+          time() - max(neumann_backup_last_verified_timestamp_seconds)
+          > 1.5 * max(neumann_backup_interval_seconds > 0)
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "No backup was verified for {{ $value | humanizeDuration }}"
+          summary: The verified backup is overdue, or there has never been one
           description: >-
-            `neumann-admin cluster-status` says to which moment one can go back, and what fails. Runbook:
-            "The archive fails".
+            `neumann-admin status` shows the last backup and the step that fails. Runbook: "The archive fails".
       - alert: NeumannSnapshotsFail
         expr: increase(neumann_snapshot_failures_total[1h]) > 0
         for: 1m

@@ -20,7 +20,9 @@ tests:
       - {series: 'neumann_archive_lag_seconds{instance="n1"}', values: 59x600}
       - {series: 'neumann_archive_lag_seconds{instance="n2"}', values: 61x600}
       - {series: 'neumann_archive_broken{instance="n1"}', values: 0x600}
-      - {series: 'neumann_backup_failures_total{instance="n1",verb="wal-receive"}', values: 2x600}
+      - {series: 'neumann_cluster_safe{instance="n1"}', values: 1x4 0 1x595}
+      - {series: 'neumann_protection_ok{instance="n1"}', values: 1x4 0 1x595}
+      - {series: 'neumann_backup_interval_seconds{instance="n1"}', values: 86400x600}
       - {series: 'neumann_backup_last_verified_timestamp_seconds{instance="n1"}', values: 0+300x600}
       - {series: 'neumann_backup_last_verified_timestamp_seconds{instance="n2"}', values: 0x600}
       - {series: 'neumann_snapshot_failures_total{instance="n1"}', values: 3x600}
@@ -63,7 +65,9 @@ tests:
       - {series: 'neumann_certificate_expiry_timestamp_seconds{instance="n1"}', values: 2000000x600}
       - {series: 'neumann_archive_lag_seconds{instance="n1"}', values: 121x600}
       - {series: 'neumann_archive_broken{instance="n1"}', values: 1x600}
-      - {series: 'neumann_backup_failures_total{instance="n1",verb="wal-receive"}', values: 0+1x600}
+      - {series: 'neumann_cluster_safe{instance="n1"}', values: 0x600}
+      - {series: 'neumann_protection_ok{instance="n1"}', values: 0x600}
+      - {series: 'neumann_backup_interval_seconds{instance="n1"}', values: 86400x600}
       - {series: 'neumann_backup_last_verified_timestamp_seconds{instance="n1"}', values: 1x600}
       - {series: 'neumann_snapshot_failures_total{instance="n1"}', values: 0x586 1x14}
       - {series: 'neumann_clock_skew_seconds{instance="n1",peer="n2"}', values: -1.5x600}
@@ -78,6 +82,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="NeumannNoLeader"}', value: 1}
           - {labels: '{alertname="NeumannNotServing"}', value: 1}
+          - {labels: '{alertname="NeumannDegraded"}', value: 1}
           - {labels: '{alertname="NeumannVotersMissing"}', value: 1}
           - {labels: '{alertname="NeumannPeerBehind"}', value: 1}
           - {labels: '{alertname="NeumannWritesPaused"}', value: 1}
@@ -93,6 +98,37 @@ tests:
           - {labels: '{alertname="NeumannTimelineConflict"}', value: 1}
           - {labels: '{alertname="NeumannDiskFull"}', value: 1}
           - {labels: '{alertname="NeumannDiskFills"}', value: 1}
+
+  - name: backups that fail from the start keep firing, although the failure counter stands still
+    interval: 5m
+    input_series:
+      - {series: 'neumann_is_leader{instance="n1"}', values: 1x600}
+      - {series: 'neumann_archive_lag_seconds{instance="n1"}', values: 0x600}
+      - {series: 'neumann_protection_ok{instance="n1"}', values: 0x600}
+      - {series: 'neumann_backup_interval_seconds{instance="n1"}', values: 3600x600}
+      - {series: 'neumann_backup_last_verified_timestamp_seconds{instance="n1"}', values: 0x600}
+      - {series: 'neumann_backup_failures_total{instance="n1",verb="backup-create"}', values: 9x600}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="NeumannProtectionFails"}', value: 1}
+          - {labels: '{alertname="NeumannBackupOld"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 49h
+        exp_samples:
+          - {labels: '{alertname="NeumannProtectionFails"}', value: 1}
+          - {labels: '{alertname="NeumannBackupOld"}', value: 1}
+
+  - name: a weekly backup is not overdue after two days
+    interval: 5m
+    input_series:
+      - {series: 'neumann_is_leader{instance="n1"}', values: 1x600}
+      - {series: 'neumann_archive_lag_seconds{instance="n1"}', values: 0x600}
+      - {series: 'neumann_backup_interval_seconds{instance="n1"}', values: 604800x600}
+      - {series: 'neumann_backup_last_verified_timestamp_seconds{instance="n1"}', values: 1x600}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 49h, exp_samples: []}
 
   - name: the first damage of a kind, whose series begins with it, and an hour later one more
     interval: 5m

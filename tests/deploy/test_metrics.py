@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from neumann.config import BackupConfig
+from neumann.protection import Protection
 from neumann.server.access import Access
 from neumann.server.http import HttpCounters
 from neumann.server.metrics import METRICS, PREFIX, metrics_text
@@ -62,11 +65,10 @@ def labels_of(metric: str) -> set[str]:
 
 
 async def test_every_metric_is_one_that_a_node_has(tmp_path: Path) -> None:
-    """The page of a real node that leads, has written, archived and counted its rows."""
-    archive = tmp_path / "archive"
-    archive.mkdir()
-    config = config_of(tmp_path, archive_command=f"cp %p {archive}/%f")
+    """The page of a real node that leads, is protected, has written and has counted its rows."""
+    config = replace(config_of(tmp_path), backup=BackupConfig(protect=f"{tmp_path}/repo", backup_every=0))
     async with one_node(config) as node:
+        Protection(node).start()
         await node.write(put("a"))
         await node.stats()
         page = metrics_text(node.gauges() | Access().gauges(), HttpCounters()).decode()
