@@ -1,55 +1,59 @@
-"""Destroys all disks of a protected cluster at random moments, and brings it back with one command.
+"""Destroys all disks of a protected cluster at random times, and brings it back with one command.
 
-    python -m tests.protection --losses 20 --place directory host store
+    python -m tests.protection --losses 10 --place directory store --event steady kill transfer rolling outage
 
-Prints each loss, and the worst. Exits with 1 if more than a second of acknowledged writes was lost.
+Prints each loss, and the worst of each event. Exits 1 if the oldest lost write was acknowledged more than 1 s
+before the loss in steady state, or more than 3 s after an event, not counting time without a leader.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import sys
 import tempfile
 from pathlib import Path
 from random import Random
 
 from tests.procedures.cluster import Cluster
-from tests.protection.losses import PLACES, Disasters, Loss, environment, place
+from tests.protection.losses import EVENTS, PLACES, Disasters, Loss, environment, place
 
-LOST_S_MAX = 1.0
-SECONDS = 2.0, 12.0
-"""The bounds for the time from the start of the clients to the loss."""
+STEADY_S_MAX, DISTURBED_S_MAX = 1.0, 3.0
 
 
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.protection", description=__doc__)
-    parser.add_argument("--losses", type=int, default=20, metavar="N", help="so many on each place (20)")
-    parser.add_argument("--place", nargs="+", choices=PLACES, default=[*PLACES], help="where the backups are")
-    parser.add_argument("--seed", type=int, default=1, metavar="S", help="decides the moments (1)")
+    parser.add_argument("--losses", type=int, default=10, metavar="N", help="for each place and event (10)")
+    parser.add_argument("--place", nargs="+", choices=PLACES, default=["directory", "store"])
+    parser.add_argument("--event", nargs="+", choices=EVENTS, default=[*EVENTS])
+    parser.add_argument("--seed", type=int, default=1, metavar="S", help="decides the times (1)")
     given = parser.parse_args()
-    worst = 0.0
-    for kind in given.place:
-        losses = run(kind, given.losses, given.seed)
+    is_exceeded = False
+    for kind, event in itertools.product(given.place, given.event):
+        losses = run(kind, event, given.losses, given.seed)
         written, lost = sum(one.acknowledged for one in losses), sum(one.lost for one in losses)
-        lost_s, back_s = max(one.lost_s for one in losses), max(one.back_s for one in losses)
-        print(f"{kind}: all disks lost {len(losses)} times; {lost} of {written} acknowledged writes lost,")
-        print(f"{kind}: those of the last {lost_s:.2f} s at most; served again after {back_s:.1f} s at most")
-        worst = max(worst, lost_s)
-    return int(worst > LOST_S_MAX)
+        lost_s = max(one.lost_s - one.leaderless_s for one in losses)
+        back_s = max(one.back_s for one in losses)
+        print(
+            f"{kind}, {event}: {len(losses)} losses; {lost} of {written} acknowledged writes lost, those of "
+            f"the last {lost_s:.2f} s at most; served again after {back_s:.1f} s at most"
+        )
+        is_exceeded |= lost_s > (STEADY_S_MAX if event == "steady" else DISTURBED_S_MAX)
+    return int(is_exceeded)
 
 
-def run(kind: str, count: int, seed: int) -> list[Loss]:
+def run(kind: str, event: str, count: int, seed: int) -> list[Loss]:
     """So many losses of one cluster."""
-    random, losses = Random(seed), list[Loss]()
-    with tempfile.TemporaryDirectory() as name, place(kind, Path(name) / "there") as (target, environ):
-        sections = {"backup": {"protect": target}}
-        with environment(environ), Cluster(Path(name) / "cluster", sections=sections) as cluster:
+    random, losses = Random(f"{seed} {event}"), list[Loss]()
+    with tempfile.TemporaryDirectory() as name, place(kind, Path(name) / "there") as there:
+        sections = {"backup": {"protect": there.location}}
+        with environment(there.environ), Cluster(Path(name) / "cluster", sections=sections) as cluster:
             cluster.start("--bootstrap")
-            disasters = Disasters(cluster)
+            disasters = Disasters(cluster, there)
             for number in range(1, count + 1):
-                losses.append(disasters.strike(random, SECONDS))
-                print(f"{kind} {number}: {losses[-1]}", flush=True)
+                losses.append(disasters.strike(random, event, EVENTS[event]))
+                print(f"  {kind}, {event} {number}: {losses[-1]}", flush=True)
     return losses
 
 

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import shutil
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
 
+import neumann.sync
+from neumann.config import BackupConfig
+from neumann.format.status import Status
+from neumann.protection import Protection
+from tests.node.nodes import config_of, one_node, until
 from tests.procedures.cluster import Cluster, Member
 from tests.protection.losses import Disasters, environment, is_protected, place
 
@@ -84,10 +91,48 @@ def test_a_backup_of_the_future_leads_to_one_more(tmp_path):
 @pytest.mark.parametrize("kind", ["store", pytest.param("host", marks=pytest.mark.slow)])
 def test_all_disks_are_lost(kind: str, tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
-        target, environ = stack.enter_context(place(kind, tmp_path / "there"))
-        stack.enter_context(environment(environ))
-        sections = {"backup": {"protect": target}}
+        there = stack.enter_context(place(kind, tmp_path / "there"))
+        stack.enter_context(environment(there.environ))
+        sections = {"backup": {"protect": there.location}}
         cluster = stack.enter_context(Cluster(tmp_path / "cluster", sections=sections))
         cluster.start("--bootstrap")
-        loss = Disasters(cluster).strike(Random(os.urandom(8)), (0.5, 2.0))
-        assert loss.acknowledged > 0 and loss.lost_s < 5.0, "a second, on a machine that is not busy"
+        loss = Disasters(cluster, there).strike(Random(os.urandom(8)), "kill", (0.5, 2.0))
+        assert loss.acknowledged > 0 and loss.lost_s - loss.leaderless_s < 5.0, (
+            "3 s, on a machine that is not busy"
+        )
+
+
+async def test_a_repository_inside_the_data_directory_is_degraded(tmp_path):
+    config = config_of(tmp_path)
+    (tmp_path / "link").symlink_to(config.node.data_dir)
+    config = replace(config, backup=BackupConfig(protect=f"{tmp_path}/link/.backups", backup_every=0))
+    async with one_node(config) as node:
+        Protection(node).start()
+        await until(lambda: "location" in node.gauges().get("protection_problem", ()), "the problem")
+        status = Status(await node.status())
+    assert status.verdict == "DEGRADED" and status.remedy == status.protection.problems[0].remedy
+
+
+def test_every_interface_shows_the_same_verdict_and_the_remedy_works(tmp_path):
+    backups = tmp_path / "backups"
+    sections = {"backup": {"protect": str(backups), "backup_every": 0}}
+    with Cluster(tmp_path / "cluster", ids=["n1"], sections=sections) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        node.must_request("PUT", "/kv/t/k", 1)
+        cluster.wait_for(is_protected, "SAFE")
+        labels = [line.split()[0] for line in node.must_admin("status").splitlines()]
+        assert labels == ["cluster:", "members:", "protection:", "backups:"]
+        shutil.rmtree(backups)
+        cluster.wait_for(lambda status: status["protection"]["broken"], "a lost repository")
+        with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+            status = db.status()
+        assert status.verdict == "DEGRADED" and status.protection.window is None and not backups.exists()
+        for command in ("status", "cluster-status"):
+            ended = node.admin(command)
+            assert ended.code == 1 and ended.out.splitlines()[-1].split(maxsplit=1) == [
+                "remedy:",
+                status.remedy,
+            ]
+        node.must_admin(*shlex.split(status.remedy.partition("neumann-admin ")[2]))
+        cluster.wait_for(is_protected, "SAFE again")

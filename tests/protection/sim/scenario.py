@@ -5,6 +5,7 @@ import contextlib
 import re
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 from unittest import mock
 
 from neumann.backends.keys import create_key_file
@@ -114,7 +115,9 @@ class Scenario:
         if not restores or protection.last_probe_ns <= self.damaged_ns:
             return False
         objects = world.storage.objects
-        is_hidden = world.storage.unreadable or any(objects.get(k) == data for k, data in self.hidden.items())
+        is_hidden = world.storage.unreadable or any(
+            objects.get(key) == data and not _is_old_part(key, window) for key, data in self.hidden.items()
+        )
         try:
             timeline, index, keys = world.restore(SimDisk(), world.hosts[0].config)
         except (NeumannError, OSError) as error:
@@ -172,7 +175,10 @@ class Scenario:
         world.note("remedy", remedy)
         if "--init" in remedy:
             assert world.capabilities.directories and status.protection.broken
-            guard.write_history(world.direct()[1], host.node.replica.manifest)
+            writer = SimpleNamespace(has_log_point=lambda point: None)
+            guard.admit(
+                world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True
+            )
         elif "timeline-retire" in remedy:
             for timeline in remedy.split(f"--repo {world.location} ")[1].split():
                 retire.retire(world.direct()[1], timeline, world.clock.wall_ns(), status["timeline"])
@@ -180,7 +186,6 @@ class Scenario:
             assert self.spare != world.location, "the new repository was refused too"
             world.location, self.hidden = self.spare, {}
             world.backup = replace(world.backup, protect=self.spare, repo=self.spare)
-            self.faults = [fault for fault in self.faults if fault not in ("copy", "staging")] or ["errors"]
             for host in world.hosts:
                 host.config = replace(host.config, backup=world.backup)
                 host.process.run(host.node.take_config, host.config)
@@ -220,6 +225,7 @@ class Scenario:
             written, storage.objects = storage.objects, volume
             self._damaged()
             assert not written, f"written to the mount point: {sorted(written)}"
+            await asyncio.sleep(1)
 
     def _some_key(self):
         """Mostly one that `latest` needs."""
@@ -333,6 +339,12 @@ class Scenario:
             self.world.clock.slept_ns += jump_ns
             self.world.counts["days"] += jump_ns // DAY_S // 10**9
             await self.sleep(2, 7)
+
+
+def _is_old_part(key, window):
+    """Whether this is a leftover part from before the window."""
+    parsed = names.parse_part(key.rpartition("/")[2])
+    return parsed is not None and (str(parsed[0]) != window.timeline or parsed[1] <= window.first_index)
 
 
 def new_key_file(directory):

@@ -1,0 +1,290 @@
+"""Protection in virtual time: a slice of the campaign, and single situations with their exact outcome."""
+
+import asyncio
+import inspect
+from dataclasses import replace
+
+import pytest
+
+from neumann.backup import verify
+from neumann.backup.checks import read_checks
+from neumann.format.status import Status
+from neumann.protection import leadership, watch
+from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE
+from tests.protection.sim.scenario import Scenario, new_key_file, simulate
+from tests.protection.sim.world import DAY_S, Host
+from tests.sim.disk import SimDisk
+from tests.sim.loop import SimLoop
+
+BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_seed(seed):
+    assert simulate(seed).counts["restores checked"]
+
+
+@pytest.mark.parametrize("seed", range(8, 10))
+def test_a_seed_with_encryption(seed, tmp_path):
+    world = simulate(seed, new_key_file(tmp_path))
+    assert world.counts["restores checked"]
+    assert all(key.startswith("encrypted/") for key in world.storage.objects)
+
+
+@pytest.mark.parametrize("fault", ["restart", "copy", "staging"])
+def test_a_fault_alone(fault):
+    assert simulate(3, faults=[fault]).counts["restores checked"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "owner", "name", "bug"),
+    [
+        ("blackout", leadership, "LAG_S_MAX", 1e9),
+        ("emptied", leadership.Leadership, "_damage", lambda self, view: ""),
+        ("staging", watch.Watch, "conflict", None),
+    ],
+    ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],
+)
+def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(AssertionError, match="SAFE"):
+        for seed in range(20):
+            simulate(seed, faults=[fault])
+
+
+class Situation(Scenario):
+    """A cluster with fixed settings."""
+
+    async def start(self, kind=OBJECT_STORE, nodes=1, retain_entries=100_000, **settings):
+        world = self.world
+        world.capabilities, world.link.latency_s = kind, 0.03
+        defaults = {"backup_every": DAY_S, "backup_log_bytes": 0, "upload_interval": 0.0}
+        world.backup = replace(world.backup, **defaults | settings)
+        peers = {f"n{n}": f"n{n}:7878" for n in range(1, nodes + 1)}
+        configs = [world.config(name, peers) for name in peers]
+        wal = replace(configs[0].wal, retain_entries=retain_entries, archive_timeout=600.0)
+        world.hosts = [Host(world, world.network, replace(config, wal=wal)) for config in configs]
+        await asyncio.gather(*(host.boot() for host in world.hosts))
+        await asyncio.sleep(10)
+        await self.until_safe()
+        return world.storage
+
+    async def call(self, method, *arguments):
+        host = self.world.leader()
+        return await host.process.call(getattr(host.node, method)(*arguments))
+
+    async def ask(self):
+        return Status(await self.call("status"))
+
+    async def steps(self):
+        return {problem.step for problem in (await self.ask()).protection.problems}
+
+    async def segments(self, count):
+        for _ in range(count):
+            await self.world.write()
+            await self.call("archive_flush")
+        await asyncio.sleep(4)
+
+    def keys(self, suffix):
+        return sorted(key for key in self.world.storage.objects if key.endswith(suffix))
+
+    def is_uploaded(self):
+        return self.world.restore(SimDisk(), self.world.hosts[0].config)[1] >= self.world.acknowledged[-1][1]
+
+    async def heals(self):
+        self._damaged()
+        assert self.check_honest(await self.until_safe())
+
+
+def simulated(test):
+    """Run an async test with a Situation as its first argument."""
+
+    def run(**params):
+        with SimLoop() as loop:
+            loop.run(test(Situation(loop, 1, "", ["errors"]), **params), 10_000)
+
+    run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
+    return run
+
+
+@BOTH
+@pytest.mark.parametrize("harm", ["deleted", "truncated", "flipped"])
+@simulated
+async def test_a_bad_segment_that_the_leader_still_has_is_uploaded_again(it, kind, harm):
+    storage = await it.start(kind)
+    await it.segments(4)
+    key = it.keys(".wal")[-2]
+    intact, backups = storage.objects[key], it.keys("manifest")
+    if harm == "flipped":
+        storage.corrupt(key, 100)
+    elif harm == "truncated":
+        storage.objects[key] = intact[:-1]
+    else:
+        del storage.objects[key]
+    await it.heals()
+    assert storage.objects[key] == intact and it.keys("manifest") == backups
+
+
+@pytest.mark.parametrize("every_s", [0, DAY_S])
+@simulated
+async def test_a_gap_that_the_leader_cannot_fill_is_reported_and_closed_by_a_backup(it, every_s):
+    storage = await it.start(nodes=3, retain_entries=0, backup_every=every_s)
+    await it.segments(8)
+    await it.call("snapshot")
+    await it.call("leader_transfer", "n2")
+    await asyncio.sleep(5)
+    backups = it.keys("manifest")
+    del storage.objects[it.keys(".wal")[-6]]
+    status = await it.ask()
+    assert status.verdict == "DEGRADED" and status.remedy
+    assert status.protection.broken and status.protection.window is None
+    assert it.world.leader().node.gauges()["archive_broken"] == 1
+    await it.heals()
+    assert len(it.keys("manifest")) == len(backups) + 1
+
+
+@BOTH
+@simulated
+async def test_a_lost_part_is_replaced_by_its_segment(it, kind):
+    storage = await it.start(kind)
+    for _ in range(3):
+        await it.world.write()
+        await asyncio.sleep(1)
+    del storage.objects[it.keys(".part")[0]]
+    await it.heals()
+    assert it.is_uploaded()
+
+
+@BOTH
+@simulated
+async def test_a_changed_table_file_leads_to_a_backup_that_does_not_share_it(it, kind):
+    storage = await it.start(kind)
+    await it.segments(2)
+    await it.world.leader().process.call(it.world.leader().node.admin.run("backup_now"))
+    await asyncio.sleep(20)
+    storage.corrupt(it.keys(".table")[-1], 20)
+    await it.heals()
+    checks = read_checks(it.world.direct()[1])
+    assert [bool(check.error) for check in checks[:2]] == [False, True]
+
+
+@simulated
+async def test_a_directory_without_its_history_file_gets_nothing_until_it_is_back(it):
+    storage = await it.start(FILE_SYSTEM, backup_every=15.0)
+    await it.segments(1)
+    [key] = it.keys(".history")
+    history = storage.objects.pop(key)
+    await asyncio.sleep(16)
+    before = dict(storage.objects)
+    await it.world.write()
+    await asyncio.sleep(60)
+    status = await it.ask()
+    assert status.protection.broken and "--init" in status.remedy and storage.objects == before
+    storage.objects[key] = history
+    await asyncio.sleep(1)
+    await it.heals()
+
+
+@pytest.mark.parametrize("permission", ["put", "get", "list", "delete"])
+@simulated
+async def test_a_missing_permission_is_named(it, permission):
+    storage = await it.start()
+    await it.world.write()
+    await asyncio.sleep(1)
+    storage.denied = {permission}
+    it.world.leader().process.run(it.world.leader().node.replica.archiving._log.seal)
+    await asyncio.sleep(4)
+    status = await it.ask()
+    assert status.verdict == "DEGRADED" and f"{permission} is denied" in status.reason
+    storage.denied = set()
+    await it.heals()
+
+
+@pytest.mark.parametrize("how", ["refused", "hangs"])
+@simulated
+async def test_the_log_is_uploaded_within_seconds_after_a_long_outage(it, how):
+    storage = await it.start()
+    storage.is_down, it.world.link.is_black = how == "refused", how == "hangs"
+    for _ in range(20):
+        await it.world.write()
+        await asyncio.sleep(1)
+    assert "lag" in await it.steps()
+    storage.is_down = it.world.link.is_black = False
+    await asyncio.sleep(2 if how == "refused" else 4)
+    assert it.is_uploaded()
+
+
+@simulated
+async def test_a_new_leader_and_a_status_need_few_requests_and_no_segment_body(it):
+    storage = await it.start(nodes=3, retain_entries=0)
+    await it.segments(80)
+    await it.world.leader().process.call(it.world.leader().node.admin.run("backup_now"))
+    await it.segments(80)
+    for _ in range(60):
+        await it.world.write()
+        await asyncio.sleep(0.3)
+    await it.ask()
+    storage.requests.clear()
+    storage.reads.clear()
+    await it.call("leader_transfer", "n2" if it.world.leader().name == "n1" else "n1")
+    await asyncio.sleep(0.3)
+    await it.world.write()
+    await asyncio.sleep(0.7)
+    assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
+    assert storage.requests.total() <= 30, storage.requests
+    await asyncio.sleep(5)
+    storage.requests.clear()
+    storage.reads.clear()
+    assert (await it.ask()).verdict == "SAFE"
+    assert 0 < storage.requests.total() <= 15, storage.requests
+    assert not [key for key in storage.reads if key.endswith((".wal", ".part"))]
+
+
+@simulated
+async def test_a_large_log_triggers_a_backup(it):
+    await it.start(backup_log_bytes=3000)
+    await it.segments(2)
+    await asyncio.sleep(70)
+    assert len(it.keys("manifest")) == 1
+    await it.segments(12)
+    await asyncio.sleep(70)
+    assert len(it.keys("manifest")) >= 2 and (await it.ask()).verdict == "SAFE"
+
+
+@simulated
+async def test_upload_interval_saves_requests_and_moves_the_limit(it):
+    storage = await it.start(upload_interval=20.0)
+    storage.requests.clear()
+    lags = []
+    for _ in range(59):
+        await it.world.write()
+        await asyncio.sleep(1)
+        status = await it.ask()
+        assert status.verdict == "SAFE" and status.protection.lag_limit_s == 25
+        lags.append(status.protection.lag_s)
+    assert 15 < max(lags) < 21 and len(it.keys(".part")) <= 5
+    await it.world.hosts[0].stop()
+    assert it.is_uploaded()
+
+
+@simulated
+async def test_backups_that_keep_failing_degrade_the_cluster_until_one_succeeds(it):
+    storage = await it.start(backup_every=60.0)
+    storage.fail("put", "snapshots/*", times=1000)
+    await asyncio.sleep(70)
+    assert await it.steps() == {"backup"}
+    await asyncio.sleep(50)
+    assert await it.steps() == {"backup", "backup-age"}
+    assert (await it.ask()).protection.last_backup.error
+    storage._planned.clear()
+    await it.heals()
+
+
+@simulated
+async def test_the_result_of_an_operators_check_appears_in_the_status(it):
+    await it.start()
+    await it.segments(1)
+    env, repository = it.world.direct()
+    assert verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
+    checked_ns = it.world.clock.wall_ns()
+    assert (await it.ask()).protection.last_verification.time_ns == checked_ns
