@@ -285,9 +285,9 @@ MUTATIONS = (
     Mutation(
         "a waiter watches from now, not from before it read the lock",
         "neumann.client.lock_queue",
-        "Contender._until_deleted",
+        "Contender._is_deleted",
         "        try:\n",
-        "        since = await self._store.index()\n        try:\n",
+        "        self._since = await self._store.index()\n        try:\n",
         tests=(LOCK_TESTS + "test_a_release_just_before_the_watch_wakes_the_waiter",),
     ),
 )
