@@ -7,11 +7,14 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from neumann import __version__
+from neumann import Repository, __version__
+from tests import distant
+from tests.embedded.apps import run_readme_cluster
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -56,6 +59,15 @@ def test_the_sdist_holds_what_a_build_needs(built: Path) -> None:
     assert {"pyproject.toml", "README.md", "LICENSE", *DATA} <= names
 
 
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with distant.store() as store:
+        for name, value in store.environ.items():
+            monkeypatch.setenv(name, value)
+        yield
+
+
+@pytest.mark.usefixtures("s3")
 def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
     must(sys.executable, "-m", "venv", tmp_path / "venv", cwd=tmp_path)
     bin_directory = tmp_path / "venv/bin"
@@ -64,11 +76,29 @@ def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
     example = ROOT / "docs/examples/embedded.py"
     said = must(bin_directory / "python", "-I", example, tmp_path / "data", cwd=tmp_path)
     assert "berlin: 3,426,354 people" in said
+    printed = run_readme_cluster(bin_directory / "python", tmp_path, tmp_path / "backups")
+    assert printed == ["{'country': 'DE'}\n"] * 3
+    admin = str(Path(sys.executable).with_name("neumann-admin"))
+    without_extra = f"""
+import subprocess, sys, neumann.sync
+try:
+    neumann.sync.open("other", protect="s3://{distant.BUCKET}/app")
+except neumann.NeumannError as error:
+    print(error)
+with neumann.sync.open("other", shared=True):
+    subprocess.run([{admin!r}, "--data-dir", "other", "stats"], stderr=1)
+"""
+    said = must(bin_directory / "python", "-I", "-u", "-c", without_extra, cwd=tmp_path)
+    assert [line.rpartition("; ")[2] for line in said.splitlines()] == [
+        "pip install 'neumann[s3]'",
+        "pip install 'neumann[server]'",
+    ]
     lacking = subprocess.run([bin_directory / "neumann-admin"], capture_output=True, text=True)
     assert lacking.returncode == 1
     assert lacking.stderr == "neumann-admin: click is not installed; pip install 'neumann[cli]'\n"
 
 
+@pytest.mark.usefixtures("s3")
 def test_with_its_extras_it_has_both_programs(built: Path, tmp_path: Path) -> None:
     must(sys.executable, "-m", "venv", tmp_path / "venv", cwd=tmp_path)
     bin_directory = tmp_path / "venv/bin"
@@ -76,3 +106,7 @@ def test_with_its_extras_it_has_both_programs(built: Path, tmp_path: Path) -> No
     shown = must(bin_directory / "neumann-admin", "--version", cwd=tmp_path)
     assert shown == f"neumann-admin {__version__}\n"
     must(bin_directory / "neumann", "--node-id", "n1", "--data-dir", "d", "--check-config", cwd=tmp_path)
+    repository = f"s3://{distant.BUCKET}/app"
+    assert run_readme_cluster(bin_directory / "python", tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
+    with Repository(repository).open_at(until="latest") as past:
+        assert past.tables() == ["cities"]

@@ -15,3 +15,8 @@ call.py              the options of every verb   output.py     tables, numbers a
 directories.py       --repo, --data-dir, ...     settings.py   the configuration file
 extras.py            the message for a package that is not installed
 """
+
+import sys
+
+if sys.platform == "win32":
+    sys.exit("neumann and neumann-admin need Linux or macOS; on Windows use neumann.connect, or WSL")

@@ -204,7 +204,9 @@ def _choice(catalog: Catalog, what: str, lines: list[Line], after_ns: int, until
     ]
     choices = "; ".join(f"--timeline {line.timeline}" for line in lines)
     return WrongHistory(
-        f"{what}: {'; '.join(told)}", remedy=f"choose one: {choices}; or run timeline-retire for the others"
+        f"{what}: {'; '.join(told)}",
+        remedy=f"choose one: {choices}; or run timeline-retire for the others",
+        detail={"timelines": [str(line.timeline) for line in lines]},
     )
 
 

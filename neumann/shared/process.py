@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import shlex
 import sys
 from collections.abc import Coroutine
 from functools import partial
@@ -18,7 +19,15 @@ from neumann.embedded import explain_lock
 from neumann.env import daemon, local
 from neumann.env.attachment import FAILED, READY, STARTING, WAITING
 from neumann.env.lane import RealLane
-from neumann.errors import InUse, NeumannError, RefusedByState, StorageFailed, Unavailable
+from neumann.errors import (
+    InUse,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    StorageFailed,
+    Unavailable,
+    WrongHistory,
+)
 from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
 from neumann.server.running import Running, running
@@ -179,7 +188,23 @@ def _restore(config: Config) -> None:
     own, backup = config.node, config.backup
     log.warning("%s is empty: restoring the latest state from %s", own.data_dir, backup.protect)
     repository = Repository(backup.protect, encryption_key_file=backup.encryption_key_file)
-    repository.restore(own.data_dir, until="latest", node_id=own.id)
+    try:
+        repository.restore(own.data_dir, until="latest", node_id=own.id)
+    except WrongHistory as error:
+        if isinstance(timelines := error.detail.get("timelines"), list):
+            where = ["--repo", backup.protect]
+            where += (
+                ["--encryption-key-file", backup.encryption_key_file] if backup.encryption_key_file else []
+            )
+            error.remedy = "two instances have written to this repository; " + "; ".join(
+                f"to keep {kept}: neumann-admin timeline-retire "
+                + shlex.join([*(other for other in timelines if other != kept), *where])
+                for kept in timelines
+            )
+        raise
+    except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
+        error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
+        raise
 
 
 def _empty_beside_backups(config: Config) -> NeumannError:

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 from tests.ports import free_ports
+from tests.procedures.pages import DOCS, blocks
 
 _APP = """
 import json, sys
@@ -70,6 +71,29 @@ def cluster_settings(*names):
     """Node id -> the settings of that member."""
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
     return {name: {"node_id": name, "listen": peers[name], "peers": peers} for name in names}
+
+
+def run_readme_cluster(python, root, repository):
+    """Run the first example of the README three times at once, on loopback. Returns what each one printed.
+
+    Each waits for the others before it closes the store, as a service would stay up."""
+    program = next(blocks(DOCS.parent / "README.md")).text.replace("s3://backups/app", str(repository))
+    for number, port in enumerate(free_ports(3), 1):
+        program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
+    assert "10.0.0" not in program
+    program = program.replace(".value)\n", ".value, flush=True)\n        input()\n")
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for name in "abc":
+            (root / name).mkdir()
+            command = [python, "-I", "-c", program.replace('ME = "a"', f'ME = "{name}"')]
+            options = {"cwd": root / name, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            processes.append(stack.enter_context(subprocess.Popen(command, text=True, **options)))
+        printed = [process.stdout.readline() for process in processes]
+        for process in processes:
+            process.communicate("\n")
+            assert process.returncode == 0
+    return printed
 
 
 def node_pid(data):

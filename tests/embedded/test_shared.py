@@ -304,13 +304,17 @@ try:
     neumann.sync.open("data")
 except neumann.NeumannError as error:
     print(error.message)
+try:
+    import neumann.cli.server
+except SystemExit as refusal:
+    print("Linux" in refusal.code)
 """
 
 
 def test_without_the_modules_that_windows_lacks(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with neumann.sync.open(tmp_path, listen=address):
-        assert run(LIKE_WINDOWS, address).stdout == "1\nneumann.open needs Linux or macOS\n"
+        assert run(LIKE_WINDOWS, address).stdout == "1\nneumann.open needs Linux or macOS\nTrue\n"
 
 
 def admin(*words):

@@ -27,7 +27,7 @@ BLOCKS = [
     b
     for page in (DOCS / "guides/python.md", ROOT / "README.md")
     for b in blocks(page)
-    if b.language == "python"
+    if b.language == "python" and "peers=PEERS" not in b.text  # tests/embedded runs that one
 ]
 EXAMPLES = sorted((DOCS / "examples").glob("*.py"))
 

@@ -1,0 +1,39 @@
+"""Shopping carts in a Flask application that needs no persistent volume.
+
+The store is backed up continuously, and an empty directory is restored from the backups. Run only one
+instance at a time.
+
+    export DATA_DIR=data BACKUPS=s3://backups/carts
+    gunicorn --preload --workers 4 flask_service:app
+"""
+
+import os
+
+from flask import Flask
+
+import neumann.sync
+
+# With --preload this runs once, and the workers inherit the store. It is closed when the program ends.
+db = neumann.sync.open(os.environ["DATA_DIR"], protect=os.environ["BACKUPS"], restore_if_missing=True)
+app = Flask(__name__)
+
+
+@app.errorhandler(neumann.NeumannError)
+def store_error(error: neumann.NeumannError) -> tuple[dict[str, str], int]:
+    """503 means that nothing was written, and 504 that the outcome is unknown."""
+    return {"error": str(error)}, error.http_status
+
+
+@app.post("/carts/<name>/<item>")
+def add_item(name: str, item: str) -> list[str]:
+    return db.update("carts", name, lambda items: [*(items or []), item])
+
+
+@app.get("/carts")
+def carts() -> dict[str, list[str]]:
+    return {row.key: row.value for row in db.scan("carts")}
+
+
+@app.get("/ready")
+def ready() -> dict[str, str]:
+    return {"verdict": db.status().verdict}

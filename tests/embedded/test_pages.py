@@ -1,0 +1,24 @@
+"""The examples of docs/guides/embedding.md, and the one that opens the README."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.embedded.apps import run_readme_cluster
+from tests.procedures.cluster import must
+from tests.procedures.pages import DOCS, blocks
+
+BLOCKS = [block for block in blocks(DOCS / "guides/embedding.md") if block.language == "python"]
+
+
+@pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.section)
+def test_block(block, tmp_path):
+    program = block.text.replace("s3://backups/app", "backups")
+    assert "s3:" not in program
+    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
+
+
+def test_the_first_example_of_the_readme(tmp_path):
+    assert run_readme_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3

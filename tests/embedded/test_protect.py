@@ -1,0 +1,87 @@
+"""`protect` on one embedded node without a port."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
+from tests.embedded.apps import cluster_settings, node_pid, until
+from tests.embedded.test_in_process import run
+from tests.embedded.test_shared import admin
+
+
+def keys(db):
+    return [row.key for row in db.scan("t")]
+
+
+def test_a_short_program_gets_its_rows_back_on_each_new_disk(tmp_path):
+    code = """
+import neumann.sync, sys
+db = neumann.sync.open("data", protect="backups", restore_if_missing=True)
+print(db.update("t", "runs", lambda old: (old or 0) + 1))
+"""
+    for number in (1, 2, 3):
+        assert run(code, cwd=tmp_path).stdout == f"{number}\n"
+        shutil.rmtree(tmp_path / "data")
+
+
+def test_an_empty_directory_beside_backups_is_refused(tmp_path):
+    backups = tmp_path / "backups"
+    backups.mkdir()
+    with neumann.sync.open(tmp_path / "first", protect=backups) as db:
+        db.put("t", "k", 1)
+        until(lambda: db.status().protection.last_verification, "the first backup is verified")
+        sockets = {os.readlink(fd.path) for fd in os.scandir(f"/proc/{node_pid(tmp_path / 'first')}/fd")}
+        with open("/proc/net/tcp") as ports:
+            assert not sockets & {f"socket:[{line.split()[9]}]" for line in ports}
+    with pytest.raises(RefusedByState, match="restore_if_missing=True"):
+        neumann.sync.open(tmp_path / "second", protect=backups)
+    with neumann.sync.open(tmp_path / "second", protect=backups, restore_if_missing=True) as db:
+        db.put("t", "later", 1)
+    with neumann.sync.open(tmp_path / "second", protect=backups, restore_if_missing=True) as db:
+        assert keys(db) == ["k", "later"]
+
+    settings = cluster_settings("a", "b")
+    with (
+        neumann.sync.open(tmp_path / "b", **settings["b"], protect=backups, wait_s=0),
+        neumann.sync.open(tmp_path / "a", **settings["a"], protect=backups, wait_s=0) as db,
+    ):
+
+        def remedy():
+            with pytest.raises(Unavailable) as waiting:
+                db.ready(0.1)
+            return waiting.value.remedy
+
+        until(lambda: "neumann.Repository" in remedy(), "the cluster names the restore")
+
+
+def test_an_unreadable_repository_is_never_taken_for_an_empty_one(tmp_path):
+    (tmp_path / "backups").write_text("not a directory")
+    with pytest.raises(NeumannError):
+        neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", restore_if_missing=True)
+    assert not (tmp_path / "data/raft/vote").exists()
+
+
+def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path):
+    backups = tmp_path / "backups"
+    backups.mkdir()
+    settings = {"protect": backups, "restore_if_missing": True}
+    with neumann.sync.open(tmp_path / "old", **settings) as old:
+        old.put("t", "before", 1)
+        old.backup(backups)
+        with neumann.sync.open(tmp_path / "new", **settings) as new:
+            new.put("t", "new", 1)
+            old.put("t", "old", 1)
+    with pytest.raises(WrongHistory) as refused:
+        neumann.sync.open(tmp_path / "next", **settings)
+    command = re.search(r"neumann-admin (timeline-retire \S+ --repo [^\s,;]+)", refused.value.remedy)
+    assert admin(*shlex.split(command[1])).code == 0
+    with neumann.sync.open(tmp_path / "next", **settings) as db:
+        assert keys(db) == ["before", "old"]  # the first command keeps the older timeline

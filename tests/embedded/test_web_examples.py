@@ -1,0 +1,241 @@
+"""docs/examples/web under uvicorn and gunicorn, with load and failures."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import neumann
+from tests import distant
+from tests.embedded.apps import cluster_settings, is_running, node_pid, until
+from tests.ports import free_ports
+from tests.procedures.cluster import BIN, must
+from tests.procedures.pages import DOCS
+
+# The FastAPI example, with two routes for the test.
+BLOCKABLE = """
+import ctypes
+from fastapi_service import app, db
+
+@app.post("/block")
+async def block():
+    ctypes.PyDLL(None).sleep(2)  # holds the GIL too
+
+@app.get("/status")
+async def status():
+    return dict(await db.status())
+"""
+
+
+class Instance:
+    """A web server with its workers, in a process group of their own."""
+
+    def __init__(self, data, command, environ):
+        (self.port,) = free_ports(1)
+        self.data = data
+        self._command = [sys.executable, "-m", *command.format(port=self.port).split()]
+        path = f"{DOCS / 'examples/web'}:{data.parent}"
+        self._environ = {**os.environ, **environ, "DATA_DIR": str(data), "PYTHONPATH": path}
+        self.process = None
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        if self.process is not None:
+            self.kill()
+
+    def start(self):
+        self.process = subprocess.Popen(
+            self._command, env=self._environ, cwd=self.data.parent, process_group=0
+        )
+
+    def stop(self):
+        self.process.terminate()
+
+    def wait(self):
+        self.process.wait(90)
+        self.process = None
+
+    def kill(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.wait()
+
+    def workers(self):
+        pid = self.process.pid
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        return [
+            int(one)
+            for one in children
+            if b"resource_tracker" not in Path(f"/proc/{one}/cmdline").read_bytes()
+        ]
+
+    def request(self, method, path):
+        """The body of a successful response, or None."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)) as connection:
+            try:
+                connection.request(method, path)
+                response = connection.getresponse()
+                return json.load(response) if response.status == 200 else None
+            except (OSError, http.client.HTTPException):
+                return None
+
+    def wait_safe(self):
+        until(lambda: (self.request("GET", "/ready") or {}).get("verdict") == "SAFE", "it is SAFE", 120)
+
+
+class Load:
+    """Adds unique items to a few carts. It never repeats a request, so a duplicate is the store's fault."""
+
+    def __init__(self, instances):
+        self.acknowledged = {instance: [] for instance in instances}
+        self._numbers = itertools.count()
+        self._stop = threading.Event()
+        self._threads = [threading.Thread(target=self._add, args=(one,)) for one in instances * 2]
+
+    def __enter__(self):
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self._stop.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _add(self, instance):
+        while not self._stop.wait(0.01):
+            number = next(self._numbers)
+            if instance.request("POST", f"/carts/cart{number // 10}/item{number}") is not None:
+                self.acknowledged[instance].append(f"item{number}")
+
+    def progresses(self, *instances):
+        for instance in instances or self.acknowledged:
+            done = self.acknowledged[instance]
+            goal = len(done) + 10
+            until(lambda: len(done) >= goal, "writes are acknowledged", 120)  # noqa: B023 - called at once
+
+    def check(self, carts):
+        stored = Counter(item for items in carts.values() for item in items)
+        assert set(stored.values()) == {1}
+        assert set(itertools.chain(*self.acknowledged.values())) <= set(stored)
+
+
+@pytest.mark.slow
+def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
+    (tmp_path / "blockable.py").write_text(BLOCKABLE)
+    peers = cluster_settings(*"abc")["a"]["peers"]
+    must(
+        [
+            BIN / "neumann-admin",
+            "cert-create",
+            "--dir",
+            tmp_path / "certs",
+            *(f"{n}=127.0.0.1" for n in peers),
+        ]
+    )
+    backups = f"s3://{distant.BUCKET}/carts"
+    environ = {"PEERS": ",".join(map("=".join, peers.items())), "CERTS": "certs", "BACKUPS": backups}
+    command = "uvicorn blockable:app --workers 2 --port {port} --no-access-log"
+    with contextlib.ExitStack() as stack:
+        for name, value in stack.enter_context(distant.store()).environ.items():
+            monkeypatch.setenv(name, value)
+        instances = {
+            n: stack.enter_context(Instance(tmp_path / n, command, environ | {"NODE_ID": n})) for n in peers
+        }
+
+        def start_all():
+            for instance in instances.values():
+                instance.start()
+            for instance in instances.values():
+                instance.wait_safe()
+
+        def status():
+            return until(
+                lambda: (found := a.request("GET", "/status")) and found.get("leader") and found, "one leads"
+            )
+
+        a = instances["a"]
+        start_all()
+        with Load(list(instances.values())) as load:
+            load.progresses()
+            before = status()
+            leader = instances[before["leader"]]
+            blocking = [threading.Thread(target=leader.request, args=("POST", "/block")) for _ in range(4)]
+            for thread in blocking:
+                thread.start()
+            load.progresses(*(one for one in instances.values() if one is not leader))
+            for thread in blocking:
+                thread.join()
+            assert status()["term"] == before["term"]
+
+            for pid in (*leader.workers(), instances["b"].workers()[0]):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            load.progresses()
+
+            os.kill(node_pid(instances[status()["leader"]].data), signal.SIGKILL)
+            load.progresses()
+
+            leader = instances[status()["leader"]]
+            leader.kill()
+            os.kill(node_pid(leader.data), signal.SIGKILL)
+            load.progresses(*(one for one in instances.values() if one is not leader))
+            leader.start()
+            load.progresses()
+        a.wait_safe()
+        carts = a.request("GET", "/carts")
+        load.check(carts)
+
+        for instance in instances.values():
+            instance.stop()
+        for instance in instances.values():
+            instance.wait()
+            until(lambda: not is_running(instance.data), "the node process has stopped")  # noqa: B023
+            shutil.rmtree(instance.data)
+        neumann.Repository(backups).restore(a.data, until="latest", node_id="a")
+        start_all()
+        assert [instance.request("GET", "/carts") for instance in instances.values()] == [carts] * 3
+
+
+@pytest.mark.parametrize("preload", ["--preload", pytest.param("", marks=pytest.mark.slow)])
+def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
+    command = f"gunicorn {preload} --workers 3 --max-requests 30 --bind 127.0.0.1:{{port}} flask_service:app"
+    environ = {"BACKUPS": str(tmp_path / "backups"), "HOME": str(tmp_path)}
+    with Instance(tmp_path / "data", command, environ) as app:
+        app.start()
+        with Load([app]) as load:
+            load.progresses()
+            for pid in app.workers():
+                with contextlib.suppress(ProcessLookupError):  # --max-requests has ended it
+                    os.kill(pid, signal.SIGKILL)
+            load.progresses()
+            os.kill(until(lambda: node_pid(app.data), "a node runs"), signal.SIGKILL)
+            load.progresses()
+            app.kill()
+            until(lambda: not is_running(app.data), "the node process has stopped")
+            shutil.rmtree(app.data)
+            app.start()
+            load.progresses()
+        carts = until(lambda: app.request("GET", "/carts"), "it responds")
+        load.check(carts)
+
+        app.stop()
+        app.wait()
+        until(lambda: not is_running(app.data), "the node process has stopped", timeout_s=5)
+        shutil.rmtree(app.data)
+        app.start()
+        assert until(lambda: app.request("GET", "/carts"), "it responds") == carts
