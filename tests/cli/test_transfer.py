@@ -479,7 +479,7 @@ def test_an_imported_row_expires(ask, db):
 def test_with_until_the_time_counts_from_the_target(ask, db, server):
     db.put("past", "k", 1, expires_in=3600)
     written = db.get("past", "k").time_ns
-    _wait_until(lambda: time.time_ns() > written + 150_000_000)
+    _wait_until(lambda: time.time_ns() > written + 300_000_000)
     db.put("past", "later", 1)
     assert ask("archive-flush").code == 0
     target = time_text(written + 250_000_000)
