@@ -1,9 +1,9 @@
-"""Makes a backup: copies a published snapshot of a running node into a repository.
+"""Copies a published snapshot into a repository, where it becomes a backup.
 
-Only tables that the repository lacks are moved. The others are hard links to those of earlier backups, or lie
-in `tables/` already. The manifest comes last and makes the backup visible. So two writers, a kill at any
-moment and a repetition do no harm: what was brought is used again. `repository.py` has the layout, and says
-how this and `expire` keep out of each other's way.
+Only table files that the repository lacks are transferred. The others are hard links into earlier backups, or
+are already in `tables/`. The manifest is written last and makes the backup visible, so the copy can be
+killed, repeated, or run by two writers at once. `repository.py` describes the layout, and how this avoids a
+race with `expire`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from neumann.backup.repository import BEGUN, RepositoryFiles
 from neumann.backup.tables import copy_table
 from neumann.env.doors import Files, Openable
-from neumann.errors import Corrupt, WrongHistory
+from neumann.errors import ColdObject, Corrupt, WrongHistory
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
@@ -44,8 +44,8 @@ class Source(NamedTuple):
 def create(
     repository: RepositoryFiles, source: Source, now_ns: int, progress: Progress | None = None
 ) -> Copied:
-    """Copy the snapshot. WrongHistory if the repository is another cluster's, Corrupt if a table is damaged
-    on the node or comes back changed from the repository."""
+    """Copy the snapshot. Raises WrongHistory if the repository belongs to another cluster, and Corrupt if a
+    table file is corrupt on the node or reads back differently from the repository."""
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
     check_owner(repository, manifest)
     repository.backend.probe(repair=True)
@@ -54,9 +54,9 @@ def create(
     tables = [names.table_name(ref.digest) for ref in manifest.tables]
     repository.write_record(BEGUN, begun, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables})
     work = _Work(repository, source, manifest, progress)
-    work.bring_tables()
+    work.copy_tables()
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
-    work.bring_condemned()
+    work.copy_marked()
     repository.remove_record(BEGUN, begun)
     return Copied(manifest, work.moved, work.size)
 
@@ -72,10 +72,10 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
             raise WrongHistory(
                 f"{repository.location} has backups of cluster {other.history.cluster_id.hex()}, and this is "
                 f"{own.hex()}",
-                remedy="give each cluster a place of its own",
+                remedy="give each cluster its own repository",
             )
         if backup.id == manifest.snapshot_id and layout_digest(other) != layout_digest(manifest):
-            raise WrongHistory(f"{backup.published.path} is another backup", remedy="make a new one")
+            raise WrongHistory(f"{backup.published.path} holds a different backup", remedy="take a new one")
 
 
 def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
@@ -97,7 +97,7 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
 
 
 class _Work:
-    """One backup on its way."""
+    """One backup in progress."""
 
     def __init__(
         self, repository: RepositoryFiles, source: Source, manifest: Manifest, progress: Progress | None
@@ -111,7 +111,7 @@ class _Work:
         self._progress = progress
         self._expected = 0
 
-    def bring_tables(self) -> None:
+    def copy_tables(self) -> None:
         """Link or copy every table to where this backup has it."""
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
@@ -128,9 +128,9 @@ class _Work:
             is_shared = may_reuse and not repository.backend.capabilities.hard_links
             self._copy(ref, names.TABLES if is_shared else self.directory)
 
-    def bring_condemned(self) -> None:
-        """The manifest is visible, so from now on nobody condemns its tables. Those in `tables/` that were
-        condemned before, or are gone, get a copy in the backup's own directory."""
+    def copy_marked(self) -> None:
+        """The manifest is visible, so `expire` no longer marks its table files. Those in `tables/` that were
+        marked before, or are gone, get a copy in the backup's own directory."""
         repository = self._repository
         own = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
         if all(names.table_name(ref.digest) in own for ref in self._manifest.tables):
@@ -173,16 +173,16 @@ class _Work:
 
 
 def _find(
-    repository: RepositoryFiles, refs: Iterable[TableRef], condemned: frozenset[str]
+    repository: RepositoryFiles, refs: Iterable[TableRef], marked: frozenset[str]
 ) -> dict[TableRef, str]:
-    """The paths of the tables that are in the repository already. Each is opened: an empty, short or foreign
-    file is no table, and is brought again."""
+    """The paths of the table files that can be reused. Each is opened, and one that is truncated, foreign,
+    unreadable or in cold storage is uploaded again."""
     wanted = {names.table_name(ref.digest): ref for ref in refs}
     found: dict[TableRef, str] = {}
     for directory in _directories(repository):
         for name in repository.files.list(f"{repository.location}/{directory}"):
             ref, path = wanted.get(name), f"{directory}/{name}"
-            if ref is None or ref in found or path in condemned:
+            if ref is None or ref in found or path in marked:
                 continue
             if _is_table(repository.files, f"{repository.location}/{path}", ref):
                 found[ref] = path
@@ -192,7 +192,7 @@ def _find(
 
 
 def _directories(repository: RepositoryFiles) -> list[str]:
-    """Where tables may be: in a store `tables/`, else every backup, the newest first."""
+    """Where table files may be: `tables/` without hard links, else every backup, newest first."""
     if not repository.backend.capabilities.hard_links:
         return [names.TABLES]
     backups = filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots)))
@@ -202,6 +202,6 @@ def _directories(repository: RepositoryFiles) -> list[str]:
 def _is_table(files: Files, path: str, ref: TableRef) -> bool:
     try:
         Table(files, path, ref)
-    except (Corrupt, FileNotFoundError):
+    except (ColdObject, Corrupt, FileNotFoundError, PermissionError):
         return False
     return posixpath.basename(path) == names.table_name(ref.digest)

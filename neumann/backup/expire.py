@@ -23,12 +23,15 @@ from neumann.backup.inventory import Inventory
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import DAY_NS, Keep, Plan
 from neumann.backup.repository import BEGUN, CONDEMNED, PIN, RepositoryFiles
-from neumann.errors import Unavailable
+from neumann.errors import ColdObject, Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
+from neumann.store.table_reader import Table
 
 WAIT_NS = 3600 * NS_PER_S
+_BATCH = 1000
+"""An object store deletes this many files in one request."""
 
 
 class Expiry(NamedTuple):
@@ -95,7 +98,7 @@ def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: i
         if age_ns >= WAIT_NS:
             due |= set(record["files"])
         if not 0 <= age_ns < DAY_NS and not (
-            record.get("corrupt") and _any_exists(repository, record["files"])
+            record.get("corrupt") and any(_is_corrupt(repository, path) for path in record["files"])
         ):
             old.append(name)
     deletes = _deletes(repository, found, plan, due, now_ns)
@@ -108,7 +111,7 @@ def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: i
 
 def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt: bool = False) -> None:
     """Mark files for deletion, so that no new backup reuses them. Table files that are `corrupt` stay marked
-    for as long as they exist."""
+    until they are deleted or replaced."""
     record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": paths, "corrupt": corrupt}
     repository.write_record(CONDEMNED, f"{repository.token.hex()}-{now_ns}", record)
 
@@ -127,18 +130,23 @@ def _carry_out(
         mark(repository, [*expiry.marked, *expiry.deleted], begun_ns)
     going: list[str] = []
     if expiry.deleted:
-        again = inventory.take(repository, running)
+        catalog = open_log(repository)
+        again = inventory.take(repository, running, catalog)
         going = _deletes(repository, again, policy.plan(again.facts, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
-        forget_log(repository, {path.removeprefix(f"{names.WAL}/") for path in going})
-        for done, path in enumerate(going, 1):
+        forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
+        files, done = [path for path in going if path not in backups], 0
+        batches = [[path] for path in going if path in backups]
+        batches += [files[start : start + _BATCH] for start in range(0, len(files), _BATCH)]
+        for batch in batches:
             if not 0 <= clock() - begun_ns < WAIT_NS:
                 raise Unavailable("expiry stopped after running for an hour", remedy="run expire again")
-            if path in backups:
-                repository.remove_backup(backups[path])
-                repository.remove_record(PIN, backups[path].id)
+            if (backup := backups.get(batch[0])) is not None:
+                repository.remove_backup(backup)
+                repository.remove_record(PIN, backup.id)
             else:
-                repository.remove(path)
+                repository.backend.remove_all(batch)
+            done += len(batch)
             if progress is not None:
                 progress(done, len(going))
         remove_checks(repository, {backups[path].id for path in going if path in backups})
@@ -147,8 +155,15 @@ def _carry_out(
     return going
 
 
-def _any_exists(repository: RepositoryFiles, paths: list[str]) -> bool:
-    return any(repository.files.exists(f"{repository.location}/{path}") for path in paths)
+def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
+    """Whether a table file that was marked as corrupt still is. A later backup may have replaced it."""
+    try:
+        Table(repository.files, f"{repository.location}/{path}", None).check()
+    except FileNotFoundError:
+        return False
+    except (ColdObject, Corrupt):
+        return True
+    return False
 
 
 def _deletes(

@@ -22,7 +22,7 @@ from neumann.backup.repository import (
     RepositoryFiles,
 )
 from neumann.env.files import naming
-from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, WrongHistory
+from neumann.errors import ArchiveGap, ColdObject, Corrupt, FormatTooNew, NeumannError, WrongHistory
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.progress import Progress
@@ -99,13 +99,15 @@ def check_log_files(repository: RepositoryFiles, catalog: Catalog) -> Iterator[N
 
 def check_tables(
     repository: RepositoryFiles, backups: Sequence[Backup], *, decode: bool, progress: Progress | None
-) -> list[NeumannError]:
-    """Read every table file once. With `decode`, also check the rows in it. `progress` counts bytes."""
+) -> tuple[list[NeumannError], list[str]]:
+    """Read every table file once, and return the problems and what was skipped. With `decode`, also check the
+    rows in it. `progress` counts bytes."""
+    cold: list[str] = []
     problems: list[NeumannError] = []
     tables = _distinct_tables(repository, backups)
     done, total = 0, sum(size for _, size in tables.values())
     for path, (ref, size) in tables.items():
-        with _collecting(problems), naming(path):
+        with _collecting(problems, cold), naming(path):
             table = Table(repository.files, path, ref)
             table.verify() if decode else table.check()
         done += size
@@ -115,12 +117,12 @@ def check_tables(
     for name in repository.files.list(pool):  # no backup needs the rest now, but the next one might
         path, digest = f"{pool}/{name}", names.parse_table(name)
         if path not in tables and digest is not None:
-            with _collecting(problems), naming(path), contextlib.suppress(FileNotFoundError):  # it expired
+            with _collecting(problems, cold), naming(path), contextlib.suppress(FileNotFoundError):  # expired
                 table = Table(repository.files, path, None)
                 table.check()
                 if table.ref.digest != digest:
                     raise Corrupt(f"{path}: is the table file {table.ref.name} under another name")
-    return problems
+    return problems, cold
 
 
 def _distinct_tables(
@@ -166,9 +168,11 @@ def compare_rows(backup: Backup, found: ContentSummary, witness: str, expected: 
 
 
 @contextlib.contextmanager
-def _collecting(problems: list[NeumannError]) -> Iterator[None]:
+def _collecting(problems: list[NeumannError], cold: list[str]) -> Iterator[None]:
     try:
         yield
+    except ColdObject as error:
+        cold.append(str(error))
     except (Corrupt, FormatTooNew) as error:
         error.remedy = error.remedy or _TABLE_REMEDY
         problems.append(error)

@@ -42,9 +42,9 @@ def take(
     catalog: Catalog | None = None,
     backups: list[Backup] | None = None,
 ) -> Inventory:
-    """Look at everything. `running` is the timeline of a cluster that runs, "" if that is unknown.
+    """Gather the facts. `running` is the timeline of the running cluster, or "" if that is unknown.
 
-    NotFound for an empty repository, WrongHistory if it has files of two clusters.
+    Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
     """
     backups = repository.backups() if backups is None else backups
     catalog = catalog or open_log(repository)
@@ -103,8 +103,8 @@ def unfinished(repository: RepositoryFiles, backups: Sequence[Backup]) -> set[st
 
 
 def state_ns(backup: Backup) -> int:
-    """When the cluster was in this state. The first backup after a restore has the rows of an earlier moment,
-    and the cluster was in that state from the restore on."""
+    """When the cluster was in this state. The first backup after a restore has rows of an earlier time, but
+    the cluster was in that state from the restore on."""
     manifest = backup.manifest
     if manifest is None:
         return 0
@@ -171,7 +171,7 @@ def _backup_facts(
 
 
 def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
-    """No file of a backup without a manifest is newer than this: the next complete one was made after it."""
+    """An upper bound for the time of a backup without a manifest: that of the next complete one."""
     times = [state_ns(b) for b in backups if b.is_complete and b.published.index >= rest.published.index]
     return min(times, default=0)
 
@@ -184,8 +184,8 @@ def read_pins(repository: RepositoryFiles) -> dict[str, int]:
 
 
 def _segment_facts(listed: Sequence[str]) -> list[SegmentFact]:
-    """The files of the log by their names, so damaged ones too. A file has the entries up to the next whole
-    segment, or fewer."""
+    """The log files according to their names, including corrupt ones. A file has at most the entries up to
+    the next sealed segment."""
     wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
     found = []
     for name in listed:

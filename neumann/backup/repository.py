@@ -1,26 +1,23 @@
-"""A repository of backups: one place that is enough to bring a cluster back.
+"""The files of a repository: the backups and the archived log from which a cluster can be restored.
 
-It is a directory, `host:path` or `s3://bucket/prefix`, with these files:
-
-    wal/                              the log: segments and histories, as `archive/` writes them
+    wal/                              the log: segments and history files, as `archive/` writes them
       <timeline>.retired              see retire.py
-    snapshots/<index>-<term>/         a backup. Its manifest is written last; without one it is no backup yet
-      manifest  <digest>.table        on a file system, equal tables of several backups are hard links
-    tables/<digest>.table             in an object store: the tables of all backups, each once
-    records/<kind>/<name>.json        small notes; a restore needs none of them:
-      backup/<id>                     what the cluster said of a backup: see Backup
-      pin/<id>                        keeps a backup: {"until": time or null, ...}
+    snapshots/<index>-<term>/         a backup, which exists once its manifest is written
+      manifest  <digest>.table        on a file system, backups share table files through hard links
+    tables/<digest>.table             in an object store: the table files of all backups, each once
+    records/<kind>/<name>.json        metadata that no restore needs:
+      backup/<id>                     the backup's name and row count: see Backup
+      pin/<id>                        {"until": time or null}
       check/<time>-<id>               the result of a verification or a drill: see checks.py
-      begun/<id>.<token>              a backup that is being written: {"begun": time, "tables": [names]}
-      condemned/<token>               what `expire` is about to delete: {"condemned": time, "files": [paths]}
-      log/extent                      the first and last segment of each timeline: see extent.py
-      log/headers                     what is known of each sealed segment: see known_log.py
-      copy/<digest of its place>      when this was copied to another place: see copy.py
+      begun/<id>.<token>              a backup in progress: {"begun": time, "tables": [names]}
+      condemned/<token>               files marked for deletion: {"condemned": time, "files": [paths]}
+      log/extent, headers, losses     see extent.py, known_log.py and losses.py
+      copy/<digest of the target>     the last copy to another repository: see copy.py
       cluster/info, cluster/config    cluster-info, and the configuration without secrets
 
-A backup is a published snapshot, complete in itself. So `rsync` and older releases may put others there, and
-these have no record. A reader looks for a table in the backup's own directory first, then in `tables/`
-(`table_path` in snapshot/publish.py). Wherever a repository is copied to, it stays readable.
+A backup is a self-contained published snapshot, so `rsync` and older releases can add backups, which have no
+record. Readers look for a table file in the backup's own directory, then in `tables/` (`table_path` in
+snapshot/publish.py), so a repository stays readable wherever it is copied.
 
 **Deleting.** `remove_backup` removes the record, the manifest and the table files, in this order. A backup in
 progress may want a file in `tables/`, so `expire` first lists such paths in a `condemned` record and waits an
@@ -67,10 +64,10 @@ _NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.:-]{0,199}")
 
 
 class Backup(NamedTuple):
-    """A backup in the repository. Its manifest tells the most.
+    """A backup in the repository.
 
-    The rest is from its record: the name that somebody gave it, rows and content digest as the member
-    `counted_by` read them at the marker, and when it was made. Without a record it is "", None, b"" and 0.
+    The fields after `published` come from its record: its name, the row count and content digest as the
+    member `counted_by` read them, and when it was taken. They are empty if the record is missing or corrupt.
     """
 
     published: Published
@@ -241,7 +238,7 @@ class RepositoryFiles:
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""
         if not _NAME.fullmatch(name):
-            raise BadInput(f"{name!r:.80} is no name for a record", remedy="letters, digits and _.:-")
+            raise BadInput(f"{name!r:.80} is not a valid record name", remedy="use letters, digits and _.:-")
         self.write(f"{RECORDS}/{kind}/{name}{_SUFFIX}", _encode(f"{kind}/{name}", body))
 
     def remove_record(self, kind: str, name: str) -> None:

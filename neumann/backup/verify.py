@@ -175,9 +175,9 @@ def _check_files(
         report.backups, report.problems, report.skipped = integrity.check_backups(repository)
     if scope.tables:
         decode = scope.tables == "rows"
-        report.problems += integrity.check_tables(
-            repository, report.backups, decode=decode, progress=progress
-        )
+        problems, cold = integrity.check_tables(repository, report.backups, decode=decode, progress=progress)
+        report.problems += problems
+        report.skipped += cold
     report.lost_backups = losses.affected_backups(repository, report.backups, report.problems)
     report.lost_backups |= set() if scope.tables else known.backups
     if scope.log:

@@ -41,7 +41,7 @@ def expire_twice(months):
 def test_backups_listings_and_copies_continue(months, tmp_path, kind):
     repository = months.repository()
     newest = repository.backups()[0].id
-    path = corrupt(months, kind, "headers" if kind == LOG else newest)
+    path = corrupt(months, kind, "extent" if kind == LOG else newest)
     made = create.create(repository, months.same_rows(newest), T0)
     listing = list_repository(repository, KEEP, T0)
     assert listing.backups[0].id == made.manifest.snapshot_id
@@ -89,13 +89,15 @@ def test_caches_are_rebuilt(months):
     assert not any(months.repository().records(kind).corrupt for kind in KINDS)
 
 
-def test_a_corrupt_table_file_stays_marked_while_it_exists(months):
+def test_a_corrupt_table_file_stays_marked_until_it_is_replaced(months):
     repository = months.repository()
     newest = repository.backups()[0]
     path = f"snapshots/{newest.id}/{min(newest.tables)}"
+    intact = repository.read(path)
+    repository.write(path, bytes([intact[0] ^ 1]) + intact[1:])
     mark(repository, [path], T0 - 9 * DAY, corrupt=True)
     expire_twice(months)
     assert path in repository.marked().paths
-    repository.remove(path)
+    repository.write(path, intact)
     expire_twice(months)
     assert path not in repository.marked().paths

@@ -1,4 +1,4 @@
-"""Verbs on snapshots: snapshot, snapshot-list, restore-point."""
+"""Commands on snapshots: snapshot, snapshot-list, restore-point."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from neumann.snapshot.publish import list_published
 
 
 @verb("snapshot")
-@click.option("--no-wait", is_flag=True, help="Begin the snapshot and return at once.")
+@click.option("--no-wait", is_flag=True, help="Start the snapshot and return immediately.")
 def snapshot(call: Call, no_wait: bool) -> None:
-    """Make and publish a snapshot. Returns when a majority and the asked node have it."""
+    """Take and publish a snapshot. Returns when a quorum and the queried node have it."""
     reply = call.node.post("/admin/snapshot", params={"wait": not no_wait}).body
     call.show(reply, lambda: output.fields(reply))
 
@@ -27,10 +27,10 @@ def snapshot(call: Call, no_wait: bool) -> None:
     "--dir",
     "directory",
     metavar="SRC",
-    help="List the copies in this place, not a node's: DIR, HOST:PATH or s3://BUCKET/...",
+    help="List the copies at this location instead: DIR, HOST:PATH or s3://BUCKET/...",
 )
 def snapshot_list(call: Call, directory: str | None) -> None:
-    """List the published snapshots of a node, or the copies in another place, newest first."""
+    """List the published snapshots of a node, or the copies at another location, newest first."""
     if directory is None:
         found = call.node.get("/admin/snapshots").body["snapshots"]
     else:
@@ -51,9 +51,9 @@ def _list_text(found: list[dict[str, Any]]) -> str:
 
 @verb("restore-point")
 @click.argument("name")
-@click.option("--no-wait", is_flag=True, help="Name the moment and return at once.")
+@click.option("--no-wait", is_flag=True, help="Do not wait for the archive.")
 def restore_point(call: Call, name: str, no_wait: bool) -> None:
-    """Name this moment for wal-replay --until-name. Waits for the archive, and says whether it has it."""
+    """Name the current state for wal-replay --until-name, and wait until it is archived."""
     params = {"wait": not no_wait}
     reply = call.node.post("/admin/restore-points", {"name": name}, params=params).body
     call.show(reply, lambda: output.fields(reply))
