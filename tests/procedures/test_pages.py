@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.procedures.pages import DOCS, blocks
 
 EXECUTED = {
+    "backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "http.md": {"console", "sh"},  # test_http_page.py
     "standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "runbook.md": {"console", "toml"},  # test_runbook_page.py

@@ -1,0 +1,52 @@
+"""Runs every block of docs/guides/backup-and-restore.md, on one node and a staging machine."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+
+from tests.procedures.cluster import Cluster, must
+from tests.procedures.pages import DOCS, blocks
+from tests.procedures.site import Site
+
+PAGE = DOCS / "guides/backup-and-restore.md"
+
+
+def only_block(language):
+    [block] = [block for block in blocks(PAGE) if block.language == language]
+    return block.text
+
+
+def wait_protected(cluster):
+    def is_protected(status):
+        return status["verdict"] == "SAFE" and (status["protection"] or {}).get("last_verification")
+
+    cluster.wait_for(is_protected, "a verified backup", timeout_s=200)
+
+
+def test_the_commands(tmp_path):
+    sections = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
+    site = Site(tmp_path, PAGE, sections)
+    site.cluster, site.new_cluster = Cluster(tmp_path, ["n1"], sections), Cluster(tmp_path, ["m1"])
+    try:
+        site.repository.mkdir(parents=True)
+        site.cluster.start("--bootstrap")
+        site.put("berlin", 1)
+        for section in dict.fromkeys(block.section for block in blocks(PAGE) if block.language == "console"):
+            wait_protected(site.cluster)
+            if section == "Restore":
+                site.put("berlin", 2)
+            site.section(section)
+        for cluster in (site.cluster, site.new_cluster):
+            cluster.wait_serving()
+            [row] = cluster.members[0].must_request("GET", "/kv/cities")["rows"]
+            assert row["value"] == 1
+        assert not site.wrong, "\n".join(site.wrong)
+    finally:
+        site.close()
+
+
+def test_the_program(tmp_path):
+    for name in ("backups", "offsite"):
+        (tmp_path / name).mkdir()
+    must([sys.executable, "-c", f"import os; os.chdir({str(tmp_path)!r})\n{only_block('python')}"])
