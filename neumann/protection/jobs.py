@@ -6,26 +6,36 @@ they share nothing but a pipe.
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup import expire, listing, retire, take, verify
 from neumann.backup.policy import Keep
-from neumann.backup.repository import RepositoryFiles
+from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.config import BackupConfig, Config
 from neumann.env.doors import Disk, Env, Openable, ReadableFile
+from neumann.errors import NeumannError
+from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.protection.calls import storage_error
-from neumann.recovery.coverage import ClusterView
+from neumann.recovery.coverage import Archived, ClusterView
 from neumann.runtime import file_env
+
+if TYPE_CHECKING:  # a worker does not load the node
+    from neumann.node.node import Node
 
 T_co = TypeVar("T_co", covariant=True)
 _TOKEN_BYTES = 8
+_LISTING = "listing"
+LARGE_FILES = 100
+"""The listing of a repository with more log files is worth storing."""
 
 
 class Job(Protocol[T_co]):
@@ -86,14 +96,41 @@ class FindConflict:
 
 @dataclass(frozen=True)
 class ListBackups:
-    """The JSON document of `backup-list`."""
+    """The JSON document of `backup-list`. With `is_stored`, that of a large repository is cached there."""
 
     keep: Keep
     cluster: ClusterView
+    is_stored: bool
+
+    @classmethod
+    def of(cls, node: Node) -> ListBackups:
+        """The job for this node's [backup] repo."""
+        config, replica = node.config.backup, node.replica
+        own = Archived(replica.identity.cluster_id, str(replica.identity.timeline), 0) if replica else None
+        is_stored = own is not None and config.protect == config.repo
+        return cls(Keep.of(config), ClusterView(own, is_running=own is not None), is_stored)
 
     def run(self, repository: RepositoryFiles, env: Env) -> dict[str, Any]:
+        version, now_ns = self._version(repository), env.clock.wall_ns()
         report = verify.verify(repository, verify.QUICK, env=env, cluster=self.cluster)
-        return listing.listing_json(repository, self.keep, env.clock.wall_ns(), report)
+        document = listing.listing_json(repository, self.keep, now_ns, report)
+        if self.is_stored and sum(run["files"] for run in document["log"]) > LARGE_FILES:
+            record = {"version": version, "listed_ns": now_ns, "listing": document}
+            with contextlib.suppress(NeumannError, OSError):  # it is a cache, and the status reports writes
+                repository.write_record(LOG, _LISTING, record)
+        return document
+
+    def stored(self, env: Env, config: BackupConfig) -> tuple[dict[str, Any], int] | None:
+        """The cached document and its time, unless anything but the log has changed since. Blocks."""
+        repository = open_repository(env, config, config.repo)
+        record = repository.read_cache(LOG, _LISTING)
+        is_valid = record and record["version"] == self._version(repository)
+        return (record["listing"], record["listed_ns"]) if is_valid else None
+
+    def _version(self, repository: RepositoryFiles) -> str:
+        records = [repository.backend.list(f"{RECORDS}/{kind}") for kind in (BACKUP, CHECK, COPY, PIN)]
+        state = self.keep, self.cluster.timeline, [*repository.backend.list(names.SNAPSHOTS)], records
+        return hashlib.sha256(repr(state).encode()).hexdigest()
 
 
 async def submit(env: Env, config: BackupConfig, location: str, job: Job[T_co], entry: str = "write") -> T_co:

@@ -69,6 +69,7 @@ class Leadership:
         self._backup_started_s = 0.0
         self._failed_backup: StepResult | None = None
         self._reuploaded: set[str] = set()
+        self._has_listed = self._is_listing_due = False
         watch = self._watch
         loops = self._stream_log, watch.run, watch.decide_conflicts, watch.clean, self._maintain
         self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
@@ -220,6 +221,9 @@ class Leadership:
             return "backup", self._back_up
         if self._steps:
             return "expire", self._expire
+        # A probe that found no cache is the first in an old repository, which has no stored listing either.
+        if self._is_listing_due or (view.findings.read_files > jobs.LARGE_FILES and not self._has_listed):
+            return "list", self._list
         for step in ("backup", "verify", "repair"):  # nothing needs them any more
             self._failures.clear(step)
         self._reuploaded.clear()
@@ -327,7 +331,16 @@ class Leadership:
         keep = Keep.of(self._node.config.backup)
         deleted = await self._submit(jobs.Expire(keep, str(self._history.timeline)))
         self._steps.clear()
+        self._is_listing_due = self.replica.archiving.archiver.status.files_total > jobs.LARGE_FILES
         _log.info("expire: %d files deleted", deleted)
+
+    async def _list(self) -> None:
+        """Prepare the listing for the web console. Protection does not depend on it."""
+        self._has_listed, self._is_listing_due = True, False
+        try:
+            await self._submit(jobs.ListBackups.of(self._node))
+        except NeumannError as error:
+            _log.warning("%s could not be listed: %s", self.location, error)
 
     async def _submit(self, job: jobs.Job[T]) -> T:
         return await jobs.submit(self._node.env, self.settings, self.location, job)

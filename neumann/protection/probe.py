@@ -54,6 +54,7 @@ class Findings:
     others        names that show other timelines, if one may compete for `latest`
     activity      the newest log file of each of them
     is_complete   False if there were too many unknown segments for one probe
+    read_files    how many log files this leader's probes had to read
     """
 
     base: Base | None = None
@@ -64,6 +65,7 @@ class Findings:
     others: frozenset[str] = frozenset()
     activity: frozenset[str] = frozenset()
     is_complete: bool = True
+    read_files: int = 0
     cache: dict[str, list[Any]] = field(default_factory=dict)
     unsaved: int = 0
 
@@ -115,7 +117,7 @@ def probe(
 class _Probe:
     def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
         self.backend = repository.backend
-        self.found = Findings(unsaved=before.unsaved)
+        self.found = Findings(unsaved=before.unsaved, read_files=before.read_files)
         self._repository = repository
         self._history = history
         self._before = before
@@ -223,6 +225,7 @@ class _Probe:
         unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
         self.found.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
         unknown = unknown[:_NEW_SEGMENTS_MAX]
+        self.found.read_files += len(unknown)
         threads = min(self.backend.capabilities.parallel_reads, len(unknown) // _UNSAVED_MAX + 1)
         with contextlib.closing(Prefetcher(self._repository.files, threads)) as fetcher:
             ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)

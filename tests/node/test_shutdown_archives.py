@@ -5,10 +5,10 @@ import logging
 from dataclasses import replace
 
 import pytest
-from neumann.archive.destinations import directory_destination
 
 import neumann
 from neumann.archive.push import push
+from neumann.backends.directory import DirectoryBackend
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
@@ -68,7 +68,7 @@ async def test_without_a_quorum_the_tail_goes_out_as_a_part_with_a_new_name_each
     assert len(parts) >= 2 and all(names.is_tail_name(part.name) for part in parts)
 
     (other := tmp_path / "other").mkdir()
-    target = directory_destination(RealDisk(), str(other), b"token")
+    target = DirectoryBackend(RealDisk(), str(other))
     for path in (*archive.glob("*.history"), parts[-1]):
         assert push(RealDisk(), str(path), target).did == "copied"
     parts[0].write_bytes(parts[0].read_bytes()[:-1])

@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.backup import verify
+from neumann.backup import manage, verify
 from neumann.backup.checks import read_checks
 from neumann.format.status import Status
 from neumann.protection import leadership, watch
+from neumann.protection.listings import Listings
 from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE
 from tests.protection.sim.scenario import Scenario, new_key_file, simulate
 from tests.protection.sim.world import DAY_S, Host
@@ -238,6 +239,22 @@ async def test_a_new_leader_and_a_status_need_few_requests_and_no_segment_body(i
     assert (await it.ask()).verdict == "SAFE"
     assert 0 < storage.requests.total() <= 15, storage.requests
     assert not [key for key in storage.reads if key.endswith((".wal", ".part"))]
+
+
+@simulated
+async def test_the_listing_of_a_large_repository_is_cheap_and_shows_a_new_pin(it):
+    storage = await it.start()
+    await it.segments(110)
+    host = it.world.leader()
+    await host.process.call(host.node.admin.run("backup_now"))
+    await asyncio.sleep(20)
+    listings = host.process.run(Listings, host.node)
+    storage.requests.clear()
+    newest, _ = (await host.process.call(listings.read()))["backups"]
+    assert storage.requests.total() <= 10 and newest["verified"] and not newest["pinned"]
+    manage.pin(it.world.direct()[1], newest["id"])
+    await asyncio.sleep(6)
+    assert (await host.process.call(listings.read()))["backups"][0]["pinned"]
 
 
 @simulated
