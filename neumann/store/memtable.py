@@ -10,7 +10,7 @@ While it is active, only the event loop writes. Once frozen, it never changes. A
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from operator import itemgetter
 
@@ -89,9 +89,10 @@ class FrozenMemtable:
         return sorted_columns(self.rows)
 
 
-def sorted_columns(rows: Rows) -> Columns:
-    """The rows of a dictionary, in the order of their addresses."""
-    return _columns(rows, sorted(rows)) if rows else NO_ROWS
+def sorted_columns(rows: Rows, keys: Iterable[str] | None = None) -> Columns:
+    """The rows of a dictionary in key order; with `keys`, only those."""
+    in_order = sorted(rows if keys is None else keys)
+    return _columns(rows, in_order) if in_order else NO_ROWS
 
 
 def sorted_runs(rows: Rows) -> Iterator[Columns]:

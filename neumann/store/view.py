@@ -53,6 +53,7 @@ class View:
         self._frozen = frozen
         self._tables = tables
         self._skipping = skipping
+        self._is_first_scan = True
 
     def get(self, row: str) -> Version | None:
         """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
@@ -139,8 +140,16 @@ class View:
     def _newest_columns(self) -> Columns:
         return sorted_columns(self._newest)
 
+    def _newest_between(self, start: str, stop: str | None) -> Columns:
+        """At least the active memtable's rows of [start, stop). Most views serve a single scan, which should
+        not pay for sorting other tables' rows. Further scans share one sorted copy of all rows."""
+        is_first, self._is_first_scan = self._is_first_scan, False
+        if not is_first or stop is None:
+            return self._newest_columns
+        return sorted_columns(self._newest, [key for key in self._newest if start <= key < stop])
+
     def _runs(self, start: str, stop: str | None, reverse: bool, blocks_at_once: int) -> Iterator[Columns]:
-        memtables = (self._newest_columns, *(frozen.columns for frozen in self._frozen))
+        memtables = (self._newest_between(start, stop), *(frozen.columns for frozen in self._frozen))
         sources = [_memtable_runs(rows, start, stop, reverse) for rows in memtables if rows.keys]
         skipping = self._skipping
         if skipping is None:
