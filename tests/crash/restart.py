@@ -124,6 +124,7 @@ class Restart:
             vote = (raft.voted_for.node_id, raft.voted_for.storage_id)
             self._found = _Found(raft.term, vote, raft.log.base, raft.last, replica.manifest.point.index)
             self._judge(self._found, raft.log)
+            require(raft.floor == (0, 0), f"it took a power loss for corruption: its floor is {raft.floor}")
 
     def _judge(self, found: _Found, log: FrameLog) -> None:
         promise = self._promise

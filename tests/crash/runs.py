@@ -66,6 +66,8 @@ async def member(world: Witness) -> None:
     await world.settled()
     await world.write(leader, 9)
     await world.settled()
+    await world.on(leader, lambda node: node.snapshot())  # seals a segment, whatever the timing was
+    await world.settled()
     await world.stop(watched)
     await world.start(watched)
     await world.write(leader, 3)
