@@ -1,4 +1,4 @@
-"""Time until a write is accepted again after the leader is killed: 10 kills a round, default settings."""
+"""Time until a write is accepted again after the leader is killed, with equal election timeouts."""
 
 from __future__ import annotations
 
@@ -19,21 +19,26 @@ from bench.harness.etcd import Etcd
 from bench.harness.load import Figures, Missing
 from bench.harness.neumann import Neumann
 from bench.harness.stage import OURS, THEIRS, Stage
+from neumann.config import RaftConfig
 from neumann.errors import NeumannError
 
 KILLS_A_ROUND = 10
 # The pause before the next kill, random so that the kill may come anywhere between two heartbeats.
 _SETTLE_S = (1.0, 2.0)
 _GIVE_UP_S = 30.0
-_ASK_AGAIN_S = 0.25
-_AGAIN_S = 0.01
+_ATTEMPT_INTERVAL_S = 0.02
+_ATTEMPT_TIMEOUT_S = 1.0
+_ETCD_SETTINGS = {
+    "election-timeout": str(RaftConfig().election_timeout_ms),
+    "heartbeat-interval": str(RaftConfig().heartbeat_ms),
+}
+"""Our defaults. With its own timeout of 1,000 ms, the ratio would only compare two settings."""
 _TABLE = "failover"
 
 
 def measure(stage: Stage) -> Result:
-    """Ours runs through the public Python client, as users have it. etcd runs through its JSON gateway: the
-    client asks both survivors at once, and again every quarter of a second, because alone it would hold a
-    write back for seven seconds."""
+    """Ours runs through the public Python client, as users have it. etcd runs through its JSON gateway. A
+    write that it forwards to the dead leader would block for seconds, so a new attempt starts every 20 ms."""
     root = stage.root / "failover"
     with ExitStack() as running:
         sides: dict[str, Callable[[], float]] = {}
@@ -42,7 +47,7 @@ def measure(stage: Stage) -> Result:
             sides[OURS] = lambda: asyncio.run(_ours(ours))
         if THEIRS in stage.sides:
             try:
-                theirs = running.enter_context(Etcd(stage, root / THEIRS))
+                theirs = running.enter_context(Etcd(stage, root / THEIRS, _ETCD_SETTINGS))
                 sides[THEIRS] = lambda: _theirs(theirs)
             except Missing as error:
                 if not sides:
@@ -104,16 +109,15 @@ def _theirs(side: Etcd) -> float:
     began_s = time.monotonic()
     side.kill(leader)
 
-    def ask(port: int) -> None:
-        while not accepted_s and time.monotonic() - began_s < _GIVE_UP_S:
-            if _etcd_puts(port):
-                accepted_s.append(time.monotonic() - began_s)
-            else:
-                time.sleep(_AGAIN_S)
+    def attempt(port: int) -> None:
+        if _etcd_puts(port):
+            accepted_s.append(time.monotonic() - began_s)
 
-    threads = [threading.Thread(target=ask, args=(port,)) for port in survivors]
-    for thread in threads:
-        thread.start()
+    threads: list[threading.Thread] = []
+    while not accepted_s and time.monotonic() - began_s < _GIVE_UP_S:
+        threads.append(threading.Thread(target=attempt, args=(survivors[len(threads) % len(survivors)],)))
+        threads[-1].start()
+        time.sleep(_ATTEMPT_INTERVAL_S)
     for thread in threads:
         thread.join()
     if not accepted_s:
@@ -123,7 +127,7 @@ def _theirs(side: Etcd) -> float:
 
 
 def _etcd_puts(port: int) -> bool:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=_ASK_AGAIN_S)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=_ATTEMPT_TIMEOUT_S)
     try:
         connection.request("POST", "/v3/kv/put", json.dumps({"key": "cm93", "value": "Mg=="}))
         response = connection.getresponse()

@@ -6,6 +6,7 @@ import http.client
 import json
 import signal
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -20,11 +21,11 @@ _READY_TIMEOUT_S = 30.0
 
 
 class Etcd(Server):
-    """Raises Missing if the packages are not installed."""
+    """Default settings except for `settings`, its flags. Raises Missing if it is not installed."""
 
     name = "etcd"
 
-    def __init__(self, stage: Stage, root: Path) -> None:
+    def __init__(self, stage: Stage, root: Path, settings: Mapping[str, str] | None = None) -> None:
         require_etcd_client()
         binary = require("etcd", "etcd-server")
         ports = free_ports(6)
@@ -46,6 +47,7 @@ class Etcd(Server):
                 "initial-advertise-peer-urls": peers[number],
                 "initial-cluster": members,
                 "log-level": "error",
+                **(settings or {}),
             }
             words = [word for name, value in flags.items() for word in (f"--{name}", value)]
             self._commands.append(([binary, *words], directory / "log"))
