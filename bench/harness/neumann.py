@@ -77,6 +77,10 @@ class Neumann(Server):
         """Where a member listens for RPC."""
         return self._cluster[node_id].address
 
+    def http_address(self, node_id: str) -> str:
+        """Where a member listens for HTTP."""
+        return self._cluster[node_id].admin_url.removeprefix("http://")
+
     def kill(self, node_id: str) -> None:
         """Send SIGKILL, and do not wait for the end."""
         process = self._cluster[node_id].process

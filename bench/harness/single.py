@@ -1,0 +1,81 @@
+"""One server with default settings, for the benchmarks of costs that must not grow with a store's age."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import statistics
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import neumann
+from bench.harness.filled import key
+from neumann.client import Client, Put
+from tests.procedures.cluster import Cluster, Member
+
+BATCH_ROWS = 2000
+_TIMEOUT_S = 200.0
+_POLLS = 9
+_IDLE_S = 0.2
+
+
+class Single:
+    """A running server, and a client of it."""
+
+    def __init__(self, member: Member, db: Client) -> None:
+        self.member = member
+        self.db = db
+
+    async def fill(self, table: str, numbers: range) -> None:
+        """Put rows with values of about 70 bytes."""
+        for start in range(0, len(numbers), BATCH_ROWS):
+            part = numbers[start : start + BATCH_ROWS]
+            await self.db.batch([Put(table, key(n), {"n": n, "text": os.urandom(30).hex()}) for n in part])
+
+    async def settle(self) -> None:
+        """Wait until the server and its helpers are idle, so that no flush or merge is running."""
+        while True:
+            before_s = self._cpu_s()
+            await asyncio.sleep(_IDLE_S)
+            if self._cpu_s() - before_s < _IDLE_S / 100:
+                return
+
+    async def first_row_cpu_ms(self, table: str) -> tuple[float, float]:
+        """CPU time of `GET /kv/TABLE?limit=1`: (the first request, the median of those after it)."""
+        await self.settle()
+        times_ms = []
+        for _ in range(1 + _POLLS):
+            before_s = self._cpu_s()
+            self.member.must_request("GET", f"/kv/{table}?limit=1")
+            times_ms.append((self._cpu_s() - before_s) * 1000)
+        return times_ms[0], statistics.median(times_ms[1:])
+
+    def megabytes(self, directory: str) -> float:
+        """Disk space of a subdirectory of the data directory."""
+        blocks = 0
+        for path in (self.member.data / directory).iterdir():
+            try:
+                blocks += path.stat().st_blocks
+            except FileNotFoundError:
+                continue  # the server has just deleted it
+        return blocks * 512 / 1e6
+
+    def merged_bytes(self) -> float:
+        """What compactions have written so far, uncompressed."""
+        metrics = self.member.must_request("GET", "/metrics")
+        return float(re.findall(r"(?m)^neumann_compaction_written_bytes_total (\S+)", metrics)[0])
+
+    def _cpu_s(self) -> float:
+        assert self.member.process is not None
+        return self.member.process.cpu_seconds()
+
+
+@asynccontextmanager
+async def single(root: Path) -> AsyncIterator[Single]:
+    """Start a server below `root`. Only its time limit for queries is raised."""
+    with Cluster(root, ids=("n1",), sections={"limits": {"query_timeout_s": _TIMEOUT_S}}) as cluster:
+        cluster.start("--bootstrap")
+        async with neumann.connect(cluster.contact, timeout_s=_TIMEOUT_S, **cluster.access) as db:
+            yield Single(cluster["n1"], db)
