@@ -18,7 +18,7 @@ PAGE = DOCS / "internals/performance.md"
 
 def test_every_question_has_its_figures() -> None:
     named = re.findall(r"^\| (\w+) \|", PAGE.read_text(), re.MULTILINE)
-    assert sorted(named) == sorted(["name", *questions()])
+    assert sorted(name for name in named if name != "name") == sorted(questions())
 
 
 @pytest.mark.slow
