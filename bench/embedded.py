@@ -1,9 +1,4 @@
-"""An embedded store with one caller, in-process and with shared=True, beside sqlite3.
-
-sqlite3 runs in WAL mode with synchronous=FULL, commits each put, and stores the same values as JSON. It has
-no concurrent puts, so 5,000 of ours are compared with its single ones. Gets read random rows out of 20,000.
-Each figure of ours is measured directly after sqlite3's, because the speed of the machine changes.
-"""
+"""An embedded store with one caller, in-process and with shared=True, beside sqlite3."""
 
 from __future__ import annotations
 
@@ -30,6 +25,11 @@ _CALLS = 50
 
 
 def measure(stage: Stage) -> Measured:
+    """sqlite3 runs in WAL mode with synchronous=FULL, commits each put, and stores the same values as JSON.
+    It has no concurrent puts, so 5,000 of ours are compared with its single ones. Gets read random rows out
+    of 20,000. Each figure of ours is measured directly after sqlite3's, because the speed of the machine
+    changes.
+    """
     rounds: list[Round] = []
     for number in range(1, stage.rounds + 1):
         root = stage.root / f"embedded-{number}"
