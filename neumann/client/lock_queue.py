@@ -122,8 +122,8 @@ class Contender:
                 if table == LOCK_TABLE or await self._store.get(LOCK_TABLE, self._name) is not None:
                     free_at = 0
                 else:
-                    if free_at and await self._stayed_free(free_at):
-                        await self._evict_first()
+                    if free_at and await self._stayed_free(free_at, self._since):
+                        await self._evict_first(free_at)
                     free_at = self._since
                 check_s = self._loop.time() + poll_s
 
@@ -172,10 +172,10 @@ class Contender:
         self._since = await self._store.index()
         return await self._store.get(table, key) is None
 
-    async def _stayed_free(self, since: int) -> bool:
-        """Whether no client has taken the lock after that index. False if that is unknown."""
+    async def _stayed_free(self, since: int, through: int) -> bool:
+        """Whether no client has taken the lock between these indexes. False if that is unknown."""
         try:
-            while since < self._since:
+            while since < through:
                 changes, since = await self._store._changes(LOCK_TABLE, self._name, since, 0.0)
                 if any(changed == self._name for changed, *_ in changes):
                     return False
@@ -183,8 +183,10 @@ class Contender:
             return False
         return True
 
-    async def _evict_first(self) -> None:
+    async def _evict_first(self, free_at: int) -> None:
         for first in await self._scan(1, stop=self._ticket):
+            if not await self._stayed_free(free_at, await self._store.index()):
+                return  # the queue moved during the scan, so this ticket has only just become the first
             with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
                 await self._write(removal(LOCK_QUEUE_TABLE, first.key, first.revision))
 
