@@ -110,7 +110,12 @@ class WalConfig:
         size=True,
         least=4 * KIB,
     )
-    retain_entries: int = setting(100_000, "newest entries that the log keeps for slow peers", least=0)
+    retain_entries: int = setting(
+        100_000,
+        "newest entries that the log keeps for slow peers; "
+        "below the default it also limits watch history after a restart",
+        least=0,
+    )
     retain_bytes_max: int = setting(
         256 * MIB,
         "caps retain_entries; log that the archive, a snapshot, a pause or a watch needs is kept regardless",
@@ -208,7 +213,7 @@ class LimitsConfig:
     watchers_max: int = setting(1000, "watchers that may wait on this node at the same time")
     streams_max: int = setting(250, "watchers over HTTP; each one holds a connection")
     watch_bytes_max: int = setting(
-        16 * MIB, "log kept in memory for watchers: how far back one can go on", size=True
+        16 * MIB, "history kept for watches: how far back one can resume", size=True
     )
     query_timeout_s: float = setting(30.0, "seconds after which a query is ended")
     query_rows_max: int = setting(100_000, "rows in the answer to a query; more is an error")
