@@ -52,14 +52,19 @@ class Protection:
             await asyncio.sleep(_POLL_S if self._node.config.backup.protect else _UNUSED_POLL_S)
 
     async def _warm_up(self) -> None:
-        """Load the backend on a follower too. After an election, that time would add to the data loss."""
-        env, config = self._node.env, self._node.config.backup
-        if not config.protect:
-            return
+        """Load an object store's client on followers too. After an election, that would add to the RPO."""
+        while not (location := self._node.config.backup.protect):
+            await asyncio.sleep(_UNUSED_POLL_S)
+
+        def connect() -> None:
+            backend = backends_of(self._node.env).backend(location)
+            if not backend.capabilities.directories:
+                backend.probe()
+
         try:
-            await self._calls.run(lambda: backends_of(env).backend(config.protect), _WARM_UP_PATIENCE_S)
+            await self._calls.run(connect, _WARM_UP_PATIENCE_S)
         except NeumannError as error:
-            _log.warning("[backup] protect will not work on this node: %s", error)
+            _log.warning("this node cannot reach the repository of [backup] protect: %s", error)
 
     def _current(self) -> Leadership | None:
         """Start or end the leader's work as the node's role and configuration require."""
