@@ -19,6 +19,8 @@ from neumann.env.doors import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
 from neumann.format.names import ENCRYPTED, WAL
 
+_COLD = Entry(0, is_cold=True)
+
 
 class Backends:
     """The open backends of one process or command. Any number of threads may share it."""
@@ -109,8 +111,9 @@ class Backends:
         return (entry := self._listed.get(directory, {}).get(name)) is not None and entry.is_cold
 
     def require_warm(self, paths: Iterable[str]) -> None:
-        """Raise one ColdObject for these files, which were listed as cold, unless they have been thawed."""
-        routes = [self._route(path) for path in paths]
+        """Raise one ColdObject for those of these files that are cold. Their listing, if any, saves
+        requests."""
+        routes = [route for route in map(self._route, paths) if (self._entry(*route) or _COLD).is_cold]
         # Not every store shows in a listing that an object is thawed.
         if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
             raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])

@@ -98,7 +98,7 @@ def _run(
             is_collected = True
             marked.update(found.columns)
         except engine.Error as error:
-            table = _in_another_case(view, str(error))
+            table = _in_another_case(view, _message(error))
             if not table or table in tables:
                 raise _refusal(engine, error, database) from error
             tables.append(table)
@@ -360,9 +360,14 @@ def _packed_bytes(cell: SqlValue) -> int:
     return 9 + (len(cell) if isinstance(cell, bytes) else 0)
 
 
+def _message(error: Exception) -> str:
+    """SQLite's own message. Older versions of apsw put the name of the class before it."""
+    return str(error).removeprefix(f"{type(error).__name__}: ")
+
+
 def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
     """An error of SQLite as an error of ours, with a remedy."""
-    text = spelling.plain(str(error))
+    text = spelling.plain(_message(error))
     if "..." in database.sql and "syntax error" in text:
         remedy = f"write a table's name in place of ...; {database.tables_here()}"
         return BadInput(f"SQL: {text}", remedy=remedy)

@@ -22,7 +22,7 @@ def test_a_strict_client_takes_the_certificates(tmp_path):
     server.load_cert_chain(tmp_path / "n1.pem", tmp_path / "n1.key")
     client = tls.client_context(f"{tmp_path}/ca.pem")
     client.verify_flags |= ssl.VERIFY_X509_STRICT
-    assert tls._greet_oneself(server, client)["subject"] == ((("commonName", "n1"),),)
+    assert tls._handshake(server, client).getpeercert()["subject"] == ((("commonName", "n1"),),)
 
 
 @pytest.mark.parametrize("mistake", ["key is away", "key is damaged", "key of a node", "node named ca"])
