@@ -1,4 +1,4 @@
-"""docs/reference.md matches the code, and the code describes everything on the page."""
+"""docs/reference/ matches the code, and the code describes everything on its pages."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ DECLARED = re.compile(r"^    @route\(", re.MULTILINE)
 ROUTES = list(routes_of(*admin.HANDLERS))
 
 
-def test_the_page_is_what_the_code_says() -> None:
-    assert _reference.PAGE.read_text() == "\n".join(_reference.page()), "run scripts/reference"
+def test_the_pages_are_what_the_code_says() -> None:
+    stored = {path: path.read_text() for path in _reference.FOLDER.iterdir()}
+    assert stored == _reference.pages(), "run scripts/reference"
 
 
 def test_it_lists_every_route_that_is_declared() -> None:
@@ -35,7 +36,7 @@ def test_it_lists_every_route_that_is_declared() -> None:
     sources = set(folder.glob("*.py")) - {folder / "routes.py"}  # its docstring has an example
     derived = sum(bool(operation.route) for operation in OPERATIONS.values())
     assert sum(len(DECLARED.findall(path.read_text())) for path in sources) + derived == len(ROUTES) > 20
-    page = _reference.PAGE.read_text()
+    page = (_reference.FOLDER / "http.md").read_text()
     assert [route.name for route in ROUTES if f"| `{route.method} {route.plain_path}` |" not in page] == []
 
 

@@ -438,6 +438,7 @@ def test_a_dead_module_is_found() -> None:
 ARCHITECTURE = ROOT / "docs/internals/architecture.md"
 
 EXAMPLE = re.compile(r"^```(?:hex|json)\b.*?^```$", re.MULTILINE | re.DOTALL)
+FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 COMMIT_ID = re.compile(r"(?<![\w-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,40}(?!\w)")
 """As git prints it. A number has no letter, a digest has 64 digits, and a timeline has a `-` before it."""
 
@@ -461,6 +462,34 @@ def test_every_file_that_a_page_names_is_there() -> None:
     paths = {path for page in pages() for path in named.findall(page.read_text())}
     assert "neumann/config/keys.py" in paths
     assert {path for path in paths if not any(ROOT.glob(path.rstrip("/.")))} == set()
+
+
+def anchors(page: Path) -> set[str]:
+    """The fragments that GitHub gives the headings of a page."""
+    headings = re.findall(r"^#+ (.+)$", FENCED.sub("", page.read_text()), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_every_link_leads_to_a_file_and_a_heading() -> None:
+    links = [
+        (page, target)
+        for page in pages()
+        for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", FENCED.sub("", page.read_text()))
+    ]
+    others = [*(ROOT / "neumann").rglob("*.py"), *(ROOT / "deploy").rglob("*.*")]
+    links += [
+        (ROOT / path.name, target)
+        for path in others
+        if path.is_file()
+        for target in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())
+    ]
+    broken = []
+    for page, target in links:
+        name, _, fragment = target.partition("#")
+        file = page.parent / name if name else page
+        if not file.exists() or (fragment and fragment not in anchors(file)):
+            broken.append(f"{page.name}: {target}")
+    assert len(links) > 50 and broken == []
 
 
 def test_the_architecture_tells_of_every_package() -> None:

@@ -114,7 +114,7 @@ def from_names(node_id: str, settings: Mapping[str, object], where: str) -> Conf
     for name, value in settings.items():
         if name not in sections:
             close = difflib.get_close_matches(name, list(sections), 1)
-            remedy = f"did you mean {close[0]}?" if close else "docs/reference.md lists the keys"
+            remedy = f"did you mean {close[0]}?" if close else "docs/reference/config.md lists the keys"
             raise ConfigError(f"{where} has no setting {name}", remedy=remedy)
         tree.setdefault(sections[name], {})[name] = value
     return _build(_from_tree(tree, where, {}), needs_ports=False)

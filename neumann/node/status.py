@@ -1,7 +1,7 @@
 """What a node reports about itself: cluster-info, cluster-status and the numbers for /metrics.
 
 The answers are dictionaries that fit in JSON, with digests in hex and times in ISO 8601, UTC. Metrics have
-their names from docs/reference.md without the prefix; one with a label is a mapping from the label's value.
+their names from server/metrics.py without the prefix; one with a label is a mapping from the label's value.
 server/metrics.py exports them.
 """
 
