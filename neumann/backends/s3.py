@@ -132,10 +132,14 @@ class S3Backend(Backend):
             return DIRECTORY
         try:
             head = self._ask("head_object", key)
-        except FileNotFoundError:
+        except (FileNotFoundError, AccessDenied) as error:  # a policy for PREFIX/* does not cover PREFIX
             page = self._page(key, MaxKeys=1)
             if page.get("Contents") or page.get("CommonPrefixes") or page.get("IsTruncated"):
                 return DIRECTORY
+            if isinstance(error, AccessDenied):
+                first = self._request("list_objects_v2", key, Prefix=self._key(key), MaxKeys=1)
+                if all(one["Key"] != self._key(key) for one in first.get("Contents", ())):
+                    raise missing(self.path(key)) from error
             raise
         is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
         is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")

@@ -212,7 +212,9 @@ def _empty_beside_backups(config: Config) -> NeumannError:
     remedy = "pass restore_if_missing=True to restore the latest state"
     if own.others:
         restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
-        remedy = f"stop this instance, run neumann.Repository({repository!r}).{restore}, and start it again"
+        key_file = config.backup.encryption_key_file
+        opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
+        remedy = f"stop this instance, run {opened}.{restore}, and start it again"
     return RefusedByState(
         f"{own.data_dir} is empty, but {repository} has backups",
         remedy=f"{remedy}; a new store needs another location for protect",

@@ -16,28 +16,35 @@ from tests.procedures.cluster import Cluster
 from tests.protection.losses import Disasters, environment
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy/s3"
-POLICY = (DEPLOY / "policy.json").read_text()
 
 
 @pytest.fixture
 def location():
-    return f"s3://{distant.BUCKET}/neumann/{uuid.uuid4()}"
+    return f"s3://{distant.BUCKET}/{uuid.uuid4()}"
 
 
-def test_the_policy_allows_every_needed_operation_but_not_erasing_versions(minio, location):
-    with environment(minio.limited_to(POLICY)):
+@pytest.fixture
+def policy(location):
+    """The shipped policy, for exactly this repository."""
+    return (DEPLOY / "policy.json").read_text().replace("backups/neumann", location.removeprefix("s3://"))
+
+
+def test_the_policy_allows_every_needed_operation_and_deletes_keep_versions(minio, policy, location):
+    with environment(minio.limited_to(policy)):
         backend = S3Backend(location)
+        assert not backend.exists("")
         backend.check_access()
         backend.abort_uploads(2**63)
         version = backend._ask("put_object", "a", Body=b"backup")["VersionId"]
+        assert backend.exists("")
         backend.remove_all(["a"])
         assert backend.list() == {}
         assert backend._ask("get_object", "a", VersionId=version)["Body"].read() == b"backup"
 
 
 @pytest.mark.parametrize("permission", ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject"])
-def test_the_access_check_names_a_missing_permission(minio, location, permission):
-    lacking = minio.limited_to(POLICY.replace(permission, "s3:GetBucketLocation"))
+def test_the_access_check_names_a_missing_permission(minio, policy, location, permission):
+    lacking = minio.limited_to(policy.replace(permission, "s3:GetBucketLocation"))
     with environment(lacking), pytest.raises(AccessDenied) as denied:
         S3Backend(location).check_access()
     assert denied.value.detail["permission"] == permission
@@ -52,9 +59,11 @@ def test_the_lifecycle_rule_is_accepted(minio):
     assert rule["NoncurrentVersionExpiration"] == rules["Rules"][0]["NoncurrentVersionExpiration"]
 
 
-def test_an_encrypted_cluster_is_protected_destroyed_and_restored(minio, location, key_file, tmp_path):
+def test_an_encrypted_cluster_is_protected_destroyed_and_restored(
+    minio, policy, location, key_file, tmp_path
+):
     sections = {"backup": {"protect": location, "encryption_key_file": key_file}}
-    with environment(minio.limited_to(POLICY)), Cluster(tmp_path / "cluster", sections=sections) as cluster:
+    with environment(minio.limited_to(policy)), Cluster(tmp_path / "cluster", sections=sections) as cluster:
         cluster.start("--bootstrap")
         loss = Disasters(cluster).strike(Random(1), (1.0, 1.0))
         assert loss.acknowledged > loss.lost

@@ -174,6 +174,15 @@ def test_a_denied_listing_is_not_an_empty_directory(front):
             ask("wal")
 
 
+def test_an_object_that_may_not_be_read_is_not_missing(front):
+    backend = S3Backend(THERE)
+    backend.write("secret", b"")
+    front.rule = lambda method, path, _: "AccessDenied" if method == "HEAD" else ""
+    assert not backend.exists("secre")
+    with pytest.raises(AccessDenied):
+        backend.exists("secret")
+
+
 def test_cold_objects_are_listed_with_a_command_that_thaws_them(front, backends):
     tools.require("aws")
     backend = backends.backend(f"{THERE}/cold")
