@@ -84,7 +84,7 @@ LESSONS = {
         (
             RESTORE + "test_wal_g_1126_an_error_in_reading_is_not_the_archives_end",
             PUSH + "test_wal_g_1126_an_error_is_not_the_same_as_nothing_there",
-            "archive/test_places.py::test_a_store_that_does_not_answer_has_failed_and_is_not_empty",
+            "archive/test_locations.py::test_a_store_that_does_not_answer_has_failed_and_is_not_empty",
         ),
     ),
     12: Lesson(

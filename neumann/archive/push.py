@@ -1,18 +1,17 @@
-"""`wal-push`: copies one segment or history file into an archive, safely.
+"""`wal-push`: safely copies one segment or history file into an archive.
 
-The rules. Every byte of a file is checked before it leaves. In the archive the file gets its name only when
-it is whole, read back and durable, and it never replaces another file (backends/base.py). If the
-archive already has the same bytes, that is a success, and they are made durable once more. If it has only the
-beginning of them, as a killed `cp` leaves it, they are replaced. Other bytes are refused, and stay as they
-are. So a push that was killed at any moment can simply be repeated, and two at once do no harm.
+Every byte is verified before the copy. The file gets its name only when it is complete and durable, and never
+replaces a different file (backends/base.py). If the archive has the same bytes, the push succeeds and syncs
+them again. A prefix of them, as a killed `cp` leaves it, is replaced. Other bytes are refused and left alone.
+So a killed push can be repeated, and two concurrent pushes do no harm.
 
-An archive begins with a history file, and takes a segment only if it has the history of the segment's
-timeline. That file marks an archive: an unmounted directory or an empty bucket has none, and another
-cluster's archive has another one. The first timeline of a cluster begins its archive automatically, in a
-place that has no files of an archive. For a later timeline, a person does it, with `create`. One error
-remains undetected: a directory that was not mounted when the cluster began.
+An archive accepts a segment only if it has the history file of the segment's timeline. That file identifies
+the archive: an unmounted directory or an empty bucket has none, and another cluster's archive has a different
+one. A cluster's first timeline starts its archive automatically in an empty location. For a later timeline an
+operator does it, with `create`. One mistake goes undetected: a directory that was not mounted when the
+cluster was created.
 
-The model is PostgreSQL's basic_archive (reference: backup.sgml, contrib/basic_archive).
+The model is PostgreSQL's basic_archive.
 """
 
 from __future__ import annotations
@@ -55,8 +54,8 @@ class PushResult(NamedTuple):
 
 
 class _File(NamedTuple):
-    """A checked file that is to be archived. `history` is None for a segment. `stamp` is the path of the
-    history file of its timeline on this node, or "" if there is none."""
+    """A checked file that is to be archived. `history` is None for a segment. `history_path` is the path of
+    the history file of its timeline on this node, or "" if there is none."""
 
     path: str
     name: str
@@ -64,16 +63,15 @@ class _File(NamedTuple):
     cluster_id: bytes
     timeline: Timeline
     history: History | None
-    stamp: str = ""
+    history_path: str = ""
 
 
 def push(source: Files, path: str, target: Backend, *, create: bool = False) -> PushResult:
     """Archive the file at `path`, which is absolute. When this returns, `target` has the file, durably.
 
-    `create`: an archive may begin there.
-    BadInput, Corrupt, RefusedByState: the file can't be archived. RefusedByState: the place is no archive, or
-    has other bytes under that name. WrongHistory: it is another cluster's archive. Unavailable: the copy
-    failed and has not got the name; try again.
+    `create` allows the file to start an archive. BadInput, Corrupt or RefusedByState if the file cannot be
+    archived. RefusedByState if the target is not an archive or has other bytes under that name. WrongHistory
+    if it belongs to another cluster. Unavailable if the copy failed and may be retried.
     """
     return _archive(_read(source, path), target, create)
 
@@ -88,7 +86,7 @@ def push_to(
     if (begin or create) and target.capabilities.directories and not target.exists(""):
         file = _read(backends.disk, path)
         if file.history is None or not (create or len(file.history.records) == 1):
-            raise _unstamped(location, file)
+            raise _missing_history(location, file)
         target.make_directory()
     target.probe(repair=True)
     if key_file:  # the repository exists, and only neumann creates directories in it
@@ -97,13 +95,13 @@ def push_to(
 
 
 def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
-    """The same for bytes that are in no file here."""
+    """The same for bytes that are not in a local file."""
     return _archive(_examine(name, data, name), target, False)
 
 
 def _archive(file: _File, target: Backend, create: bool) -> PushResult:
     if create and file.history is None:
-        raise BadInput(f"{file.name} begins no archive", remedy="--create goes with a .history file")
+        raise BadInput(f"{file.name} cannot start an archive", remedy="--create goes with a .history file")
     try:
         if file.history is not None or not _has_history(target, file):
             _check_archive(target, file, create)
@@ -116,23 +114,23 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
 def _read(disk: Files, path: str) -> _File:
     name = posixpath.basename(path)
     if not (names.parse_segment(name) or names.parse_history(name) or names.is_tail_name(name)):
-        raise BadInput(f"{path}: {name!r} is no name of a segment or a history")
+        raise BadInput(f"{path}: {name!r} is not the name of a segment or a history file")
     try:
         data = read_file(disk, path)
     except FileNotFoundError as error:
         raise NotFound(f"{path} does not exist") from error
     file = _examine(name, data, path)
-    return file._replace(stamp=_find_stamp(disk, file))
+    return file._replace(history_path=_find_history(disk, file))
 
 
-def _find_stamp(disk: Files, file: _File) -> str:
+def _find_history(disk: Files, file: _File) -> str:
     """The path of the history file: a leader writes it to raft/; segments are in raft/wal/ or scratch/."""
     if file.history is not None:
         return file.path
     beside = posixpath.dirname(file.path)
     above = posixpath.dirname(beside)
-    stamp = names.history_name(file.timeline)
-    where = (f"{place}/{stamp}" for place in (beside, above, f"{above}/{names.RAFT}"))
+    history_name = names.history_name(file.timeline)
+    where = (f"{directory}/{history_name}" for directory in (beside, above, f"{above}/{names.RAFT}"))
     return next((path for path in where if disk.exists(path)), "")
 
 
@@ -142,7 +140,7 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     if timeline is not None:
         history = history_format.decode(data, path)
         if history.timeline != timeline or history_format.encode(history) != data:
-            raise Corrupt(f"{path}: is the history of {history.timeline}, or longer than that")
+            raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
         return _File(path, name, data, history.cluster_id, timeline, history)
     if names.is_tail_name(name):
         found = whole_frames(data, path)
@@ -154,7 +152,9 @@ def _examine(name: str, data: bytes, path: str) -> _File:
         return _File(path, name, data, header.cluster_id, header.timeline, None)
     read = scan_segment(data, path, bodies=True)
     if read.end is End.OPEN:
-        raise RefusedByState(f"{read.damage}; what it holds may not be committed", remedy="push sealed ones")
+        raise RefusedByState(
+            f"{read.damage}; its entries may not be committed", remedy="push only sealed segments"
+        )
     if read.end is End.BROKEN:
         raise Corrupt(read.damage, remedy="neumann-admin verify-checksums on that node")
     if (read.header.timeline, read.header.first_index) != segment:
@@ -175,7 +175,7 @@ def _has_history(target: Backend, segment: _File) -> bool:
 
 
 def _check_archive(target: Backend, file: _File, create: bool) -> None:
-    """Check that the place is this cluster's archive, or that the file may begin one there."""
+    """Check that the target is this cluster's archive, or that the file may start one there."""
     histories: dict[Timeline, History] = {}
     found = list(target.list())
     for name in found:
@@ -190,13 +190,13 @@ def _check_archive(target: Backend, file: _File, create: bool) -> None:
             f"{target.location} is the archive of cluster {owner.hex()}, and {file.name} is of "
             f"{file.cluster_id.hex()}",
             remedy="give each cluster a directory of its own; or, to bring that cluster back, stop all "
-            "nodes, type neumann-admin rejoin on each, and wal-replay --until latest on one",
+            "nodes, run neumann-admin rejoin on each, and wal-replay --until latest on one",
         )
     if file.history is None:
         if file.timeline not in histories:
-            raise _unstamped(target.location, file)
+            raise _missing_history(target.location, file)
     elif not (owners or create or len(file.history.records) == 1):
-        raise _unstamped(target.location, file)
+        raise _missing_history(target.location, file)
 
 
 def _owners_of_segments(target: Backend, found: list[str]) -> set[bytes]:
@@ -212,13 +212,13 @@ def _owners_of_segments(target: Backend, found: list[str]) -> set[bytes]:
     return owners
 
 
-def _unstamped(directory: str, file: _File) -> RefusedByState:
-    stamp = names.history_name(file.timeline)
-    begun_by = file.stamp or f"DATA_DIR/raft/{stamp}"
-    where = "" if file.stamp else ", with the data directory of the node that leads"
+def _missing_history(directory: str, file: _File) -> RefusedByState:
+    history_name = names.history_name(file.timeline)
+    begun_by = file.history_path or f"DATA_DIR/raft/{history_name}"
+    where = "" if file.history_path else ", with the data directory of the node that leads"
     return RefusedByState(
-        f"{directory} is not the archive of timeline {file.timeline}: {stamp} is not there",
-        remedy="is it mounted? If an archive shall begin there: "
+        f"{directory} is not the archive of timeline {file.timeline}: {history_name} is not there",
+        remedy="is it mounted? To start an archive there: "
         f"neumann-admin wal-push --create {quote(begun_by)} {quote(directory)}{where}",
     )
 
@@ -227,7 +227,7 @@ def _unstamped(directory: str, file: _File) -> RefusedByState:
 
 
 def _put(target: Backend, file: _File) -> str:
-    """Give the bytes their name; return what was done."""
+    """Store the file, and return what was done."""
     old = target.read(file.name)
     if old is not None and old.data == file.data and target.sync(file.name):
         return "there"
@@ -253,16 +253,16 @@ def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
         try:
             read = scan_segment(old, path, bodies=True)
         except (Corrupt, FormatTooNew) as error:
-            return RefusedByState(f"{what}; it is damaged: {error.message}", remedy=_MOVE_AWAY)
+            return RefusedByState(f"{what}; it is corrupt: {error.message}", remedy=_MOVE_AWAY)
         if read.header.cluster_id != file.cluster_id:
             return WrongHistory(
                 f"{path} is of cluster {read.header.cluster_id.hex()}, and not of {file.cluster_id.hex()}",
                 remedy="give each cluster a directory of its own",
             )
         if read.end is not End.SEALED:
-            return RefusedByState(f"{what}; it is damaged: {read.damage}", remedy=_MOVE_AWAY)
+            return RefusedByState(f"{what}; it is corrupt: {read.damage}", remedy=_MOVE_AWAY)
     return RefusedByState(
-        f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are whole: "
+        f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are intact: "
         "two logs of one timeline",
         remedy="verify-checksums on each node tells which one is right; nothing is overwritten",
     )
@@ -286,5 +286,5 @@ def _first_difference(one: bytes, other: bytes) -> int:
 def _failed(path: str, error: OSError) -> NeumannError:
     text = f"{path} could not be archived: {error.strerror or error}"
     if error.errno in FULL:
-        return DiskFull(text, remedy="make room there; it is tried again")
-    return Unavailable(text, remedy="it is tried again")
+        return DiskFull(text, remedy="free some space there; the copy is retried")
+    return Unavailable(text, remedy="the copy is retried")

@@ -32,7 +32,7 @@ def read_back(
         data = read(path)
     except FileNotFoundError as error:
         raise ArchiveGap(
-            f"archive_command ended with 0, and {path} is not there",
+            f"archive_command exited with 0, but {path} is not there",
             remedy="does archive_command write to this directory? is it the mounted one?",
         ) from error
     found = scan_segment(data, path, bodies=True)
@@ -40,9 +40,9 @@ def read_back(
         raise WrongHistory(f"{path} is of cluster {found.header.cluster_id.hex()}, not of {cluster_id.hex()}")
     if found.end is not End.SEALED:
         raise Corrupt(
-            f"archive_command ended with 0, and {found.damage}",
-            remedy="wal-push does not end with 0 before the file is whole and durable",
+            f"archive_command exited with 0, but {found.damage}",
+            remedy="wal-push exits with 0 only when the file is complete and durable",
         )
     if all(known.name != point for known in found.points):
-        raise WrongHistory(f"{path} does not hold the restore point {point}: it is of another log")
+        raise WrongHistory(f"{path} does not hold the restore point {point}: it belongs to another log")
     return ReadBack(path, len(data))

@@ -28,7 +28,7 @@ def directory(files: Files, name: str, what: str) -> str:
         raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")
     found = files.stat(path)
     if not found.is_directory:
-        raise BadInput(f"{what} {path} is a {found.kind}", remedy="name the directory that it lies in")
+        raise BadInput(f"{what} {path} is a {found.kind}", remedy="name the directory that contains it")
     return path
 
 

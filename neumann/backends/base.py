@@ -148,8 +148,9 @@ class Backend(ABC):
     def cold_error(self, keys: Iterable[str]) -> ColdObject:
         """The error for objects that must be thawed first."""
         paths = [self.path(key) for key in keys]
+        more = f" and {len(paths) - 3:,} more" if len(paths) > 3 else ""
         return ColdObject(
-            f"needed objects are in cold storage: {', '.join(paths)}",
+            f"needed objects are in cold storage: {', '.join(paths[:3])}{more}",
             remedy=f"{self.thaw_command(paths)}; then wait until they are readable and try again",
             detail={"paths": paths},
         )

@@ -1,6 +1,6 @@
 """Prefetches whole files: several threads read them while the caller takes one after the other.
 
-Several threads share the wait for latency, as another host or an object store has it. The caller gets the
+Concurrent reads hide the latency of another host or an object store. The caller gets the
 files in the order that it announced, and an error comes with the file that it belongs to. At most `jobs`
 whole files, and about BYTES_MAX, are in memory or being read at a time. For small work (`each`) the limit is
 _RESULTS_A_JOB results for each job. With one job there is no thread: each file is read when the caller asks.
@@ -44,7 +44,7 @@ class Prefetcher:
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
     def each(self, work: Callable[[Files, str], T], paths: Iterable[str]) -> Iterator[T]:
-        """The results of small work on each path, in order. An error is raised in the place of its result."""
+        """The results of small work on each path, in order. An error is raised instead of its result."""
         if self._jobs == 1:
             yield from (work(self._files, path) for path in paths)
             return

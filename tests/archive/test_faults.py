@@ -94,7 +94,7 @@ async def test_a_file_size_limit_is_a_full_destination(real, caplog):
     real.log.add(1, value_bytes=100_000)
     async with real.leading():
         await real.until(lambda: real.archiver.status.failures["exit"] >= 1)
-        assert "make room there" in caplog.text
+        assert "free some space" in caplog.text
         assert real.archived() == real.names()[:1]
         real.settings = wal_push(real)
         real.archiver.wake()

@@ -66,10 +66,10 @@ def damaged(data: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (damaged, "it is damaged"),
-        (lambda data: data + b"x", "it is damaged"),
-        (lambda data: data[:100] + bytes(len(data) - 100), "it is damaged"),
-        (lambda data: b"not a segment", "it is damaged"),
+        (damaged, "it is corrupt"),
+        (lambda data: data + b"x", "it is corrupt"),
+        (lambda data: data[:100] + bytes(len(data) - 100), "it is corrupt"),
+        (lambda data: b"not a segment", "it is corrupt"),
     ],
 )
 def test_other_bytes_under_the_name_are_refused_and_left_alone(
@@ -94,7 +94,7 @@ def test_a_twin_with_another_log_is_refused(node: Node[SimDisk]) -> None:
     twin.cluster.put("a0", "another")
     twin.cluster.seal()
     path = twin.cluster.log.segments()[0].path
-    with pytest.raises(RefusedByState, match="both are whole: two logs of one timeline"):
+    with pytest.raises(RefusedByState, match="both are intact: two logs of one timeline"):
         push_to(node.disk, path)
     assert contents(node.disk) == before
 
@@ -143,7 +143,7 @@ def test_a_later_timeline_begins_an_archive_only_when_a_person_says_so(node: Nod
     node.disk.make_dirs("/old")
     push_to(node.disk, node.history_path, "/old")
     assert push_to(node.disk, path, "/old").did == "copied"
-    with pytest.raises(BadInput, match="begins no archive"):
+    with pytest.raises(BadInput, match="cannot start an archive"):
         push_to(node.disk, node.segments[0], create=True)
 
 
@@ -197,7 +197,7 @@ def test_an_open_segment_is_not_archived(node: Node[SimDisk]) -> None:
 
 
 def test_files_that_do_not_belong_in_an_archive(node: Node[SimDisk]) -> None:
-    with pytest.raises(BadInput, match="no name of a segment"):
+    with pytest.raises(BadInput, match="not the name of a segment"):
         push_to(node.disk, "/node/n1/raft/vote")
     with pytest.raises(NotFound):
         push_to(node.disk, node.segments[0].replace("0001.wal", "0999.wal"))
@@ -257,7 +257,7 @@ def test_a_full_destination_takes_it_when_there_is_room_again(node: Node[SimDisk
     before = contents(node.disk)
     room = node.disk.capacity_bytes
     node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100
-    with pytest.raises(DiskFull, match="make room there") as refused:
+    with pytest.raises(DiskFull, match="free some space") as refused:
         push_to(node.disk, node.segments[0])
     assert refused.value.exit_code == 8 and contents(node.disk) == before
     node.disk.capacity_bytes = room

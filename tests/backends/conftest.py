@@ -12,17 +12,10 @@ from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from tests import distant
 from tests.backends.memory import FILE_SYSTEM, MemoryBackend
+from tests.protection.losses import environment
 
-KINDS = [
-    "directory",
-    "ssh",
-    "s3",
-    "minio",
-    "memory",
-    "memory with links",
-    "directory, encrypted",
-    "s3, encrypted",
-]
+KINDS = ["directory", "ssh", "s3", "minio", "memory", "memory with links"]
+ENCRYPTED = ["directory, encrypted", "minio, encrypted", "memory, encrypted"]
 SERVERS = {"ssh": "host", "s3": "bucket", "minio": "minio"}
 
 
@@ -33,26 +26,36 @@ def minio(tmp_path_factory):
 
 
 @pytest.fixture
-def backends():
-    with contextlib.closing(Backends(RealDisk())) as made:
-        yield made
-
-
-@pytest.fixture
 def key_file(tmp_path):
     create_key_file(str(tmp_path / "key"))
     return str(tmp_path / "key")
 
 
-@pytest.fixture(params=KINDS)
-def backend(request, backends, key_file, tmp_path, monkeypatch):
-    kind, _, encrypted = request.param.partition(", ")
+@pytest.fixture
+def backends():
+    with contextlib.closing(Backends(RealDisk())) as made:
+        yield made
+
+
+@pytest.fixture(scope="module", params=KINDS + ENCRYPTED)
+def connected(request):
+    """A kind, and connections that its tests share."""
+    server = SERVERS.get(request.param.partition(",")[0])
+    environ = request.getfixturevalue(server).environ if server else {}
+    with environment(environ), contextlib.closing(Backends(RealDisk())) as backends:
+        yield request.param, backends
+
+
+@pytest.fixture
+def backend(connected, key_file, tmp_path):
+    name, backends = connected
+    kind, _, encrypted = name.partition(", ")
     location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
-    if kind in SERVERS:
-        for name, value in request.getfixturevalue(SERVERS[kind]).environ.items():
-            monkeypatch.setenv(name, value)
-        location = f"{distant.ALIAS}:{location}" if kind == "ssh" else f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+    if kind == "ssh":
+        location = f"{distant.ALIAS}:{location}"
+    elif kind in ("s3", "minio"):
+        location = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
     elif kind == "memory":
         backends.mount(MemoryBackend(location))
     elif kind == "memory with links":

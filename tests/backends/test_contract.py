@@ -11,13 +11,13 @@ from neumann.env.files import read_file
 from neumann.errors import Corrupt, Unavailable
 
 
-def test_objects_are_read_whole_and_in_ranges(backend, backends):
+def test_objects_are_read_whole_and_in_ranges(backend, connected):
     data = random.Random(1).randbytes(300_000)
     objects = {"wal/a file": b"x", "wal/empty": b"", 'wal/it\'s "$q" é+%20': b"\n" * 100, "tables/big": data}
     for key, content in objects.items():
         backend.create(key, content)
     assert {key: backend.read(key).data for key in objects} == objects
-    assert {key: read_file(backends, backend.path(key)) for key in objects} == objects
+    assert {key: read_file(connected[1], backend.path(key)) for key in objects} == objects
     for offset, length in [(0, 10), (65_530, 12), (10, 200_000), (299_999, 9), (300_000, 1), (5, 0)]:
         assert backend.read_range("tables/big", offset, length) == data[offset : offset + length]
     assert backend.read_range("wal/empty", 0, 64) == b""
@@ -117,6 +117,15 @@ def test_deleting(backend):
     backend.remove_directory("snapshots/1-1")
     assert not backend.exists("snapshots/1-1") and "1-1" not in backend.list("snapshots")
     assert not backend.capabilities.hard_links or backend.read(f"snapshots/2-1/{table}").data == b"data"
+
+
+def test_a_large_object_is_read_in_order(backend):
+    data = random.Random(1).randbytes(9_000_000)
+    backend.write("tables/large", data)
+    file = backend.open("tables/large")
+    for offset, length in [(0, 10), (10, 20), (30, 8_500_000), (8_500_030, 5_000_000), (7, 3)]:
+        assert file.pread(length, offset) == data[offset : offset + length]
+    file.close()
 
 
 def test_sixteen_threads_share_one_backend(backend):

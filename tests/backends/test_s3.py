@@ -191,13 +191,14 @@ def test_cold_objects_are_listed_with_a_command_that_thaws_them(front, backends)
     paths = [backend.path(name) for name in backends.list(backend.location)]
     with pytest.raises(ColdObject):
         read_file(backends, paths[0])
+    listed_cold = list(filter(backends.is_listed_cold, paths))
     with pytest.raises(ColdObject) as cold:
-        backends.require_warm(paths)
+        backends.require_warm(listed_cold)
     assert cold.value.detail["paths"] == [paths[0], paths[2]]
     command = cold.value.remedy.partition(": ")[2].rpartition(";")[0]
     assert f"--endpoint-url http://127.0.0.1:{front.server_port} " in command
     subprocess.run(["sh", "-ec", command], check=True)
-    backends.require_warm(paths)
+    backends.require_warm(listed_cold)
     assert [read_file(backends, path) for path in paths] == [b"data"] * 3
 
 

@@ -75,7 +75,7 @@ async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Pa
     with pytest.raises(WrongHistory, match="is of cluster"):
         read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], b"x" * 16)
     path.write_bytes(path.read_bytes()[:-1])
-    with pytest.raises(Corrupt, match="ended with 0"):
+    with pytest.raises(Corrupt, match="exited with 0"):
         read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
     path.unlink()
     with pytest.raises(ArchiveGap, match="is not there"):

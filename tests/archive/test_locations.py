@@ -1,7 +1,6 @@
-"""One suite for the three kinds of places: a directory, a host over ssh, an object store.
+"""Reading an archive by path, and wal-push, on a directory, a host over ssh and an object store.
 
-Whatever is true for reading from a directory is true for the others, and wal-push keeps the same promises
-everywhere. The host is a real sshd, and the store a real S3 server, both on loopback.
+The host is a real sshd and the store a real S3 server, both on loopback.
 """
 
 from __future__ import annotations
@@ -98,34 +97,6 @@ def ground(
 
 
 # --- reading -------------------------------------------------------------------------------------
-
-
-def test_files_are_read_whole_and_in_parts(ground: Ground) -> None:
-    big = random.Random(1).randbytes(9_000_000)
-    files = {"a file": b"x", "empty": b"", 'it\'s "$q"': b"\n" * 100, "big": big}
-    for name, data in files.items():
-        ground.put(f"wal/{name}", data)
-    ground.put("wal/deeper/below", b"1")
-    assert ground.places.list(f"{ground.root}/wal") == sorted([*files, "deeper"])
-    assert {name: ground.read(f"wal/{name}") for name in files} == files
-    file = ground.places.open(f"{ground.root}/wal/big")
-    assert file.size() == len(big)
-    for offset, length in [
-        (0, 10),
-        (10, 20),
-        (30, 5_000_000),
-        (5_000_030, 5_000_000),
-        (8_999_999, 9),
-        (7, 3),
-    ]:
-        assert file.pread(length, offset) == big[offset : offset + length]
-    assert file.pread(10, len(big)) == b""
-    file.close()
-    assert ground.read("wal/deeper/below") == b"1"
-    assert ground.places.stat(f"{ground.root}/wal/deeper").is_directory
-    assert ground.places.stat(f"{ground.root}/wal/big").size_bytes == len(big)
-    with pytest.raises(OSError):
-        ground.places.read_link(f"{ground.root}/wal/big")
 
 
 def test_a_missing_file_is_not_found_and_nothing_else(ground: Ground) -> None:
@@ -505,7 +476,7 @@ def test_a_full_host_keeps_nothing_of_the_file(
         target = places.backend(f"backup:{small}")
         push(DISK, node.history_path, target)
         host.run(f"head -c 100000 /dev/zero > {small}/ballast")
-        with pytest.raises(DiskFull, match="make room there"):
+        with pytest.raises(DiskFull, match="free some space"):
             push(DISK, node.segments[0], target)
         assert list(target.list()) == sorted(["ballast", Path(node.history_path).name])
         assert host.run(f"rm {small}/ballast")
