@@ -9,6 +9,7 @@ from pathlib import Path
 from neumann.backends.router import Backends
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, write_check
+from neumann.backup.copy import copy
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.env.doors import ReadableFile
@@ -18,6 +19,7 @@ from neumann.format.ids import LogPoint
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.restore import restore
 from neumann.recovery.targets import parse_target
+from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
 from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
 
 DAY = 86_400 * SECOND
@@ -94,6 +96,15 @@ class _In:
 
     def open(self, path: str) -> ReadableFile:
         return RealDisk().open(f"{self._directory}/{path}")
+
+
+def in_memory(months):
+    """A copy of the repository in an object store that counts requests."""
+    storage, backends = Storage(), Backends(RealDisk())
+    backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
+    repository = RepositoryFiles(backends, "s3://memory/repo", b"x")
+    copy(months.repository(), repository, lambda: 0)
+    return storage, repository
 
 
 def files_in(path: Path) -> set[str]:

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 from neumann.archive.push import push
-from neumann.backends.router import Backends
 from neumann.backends.s3 import S3Backend
 from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
@@ -15,14 +14,13 @@ from neumann.backup.create import create
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
-from neumann.backup.repository import PIN, RepositoryFiles
+from neumann.backup.repository import PIN
 from neumann.backup.verify import FULL, verify
 from neumann.env.disk import RealDisk
 from neumann.recovery.catalog import Catalog, check_log
 from neumann.recovery.path import survey
 from neumann.recovery.summary import survey_facts
-from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
-from tests.backup.months import Months
+from tests.backup.months import Months, in_memory
 from tests.recovery.world import SECOND, segment_files
 
 
@@ -142,15 +140,6 @@ def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
         part.rename(finished)
     assert check_log(catalog, bodies=True) == whole and not whole.wrong
     assert len(list(catalog.seals(catalog.files[0].timeline))) == len(catalog.files)
-
-
-def in_memory(months):
-    """A copy of the repository in an object store that counts requests."""
-    storage, backends = Storage(), Backends(RealDisk())
-    backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
-    repository = RepositoryFiles(backends, "s3://memory/repo", b"x")
-    copy(months.repository(), repository, lambda: 0)
-    return storage, repository
 
 
 def test_a_listing_lists_the_log_once(tmp_path):
