@@ -1,11 +1,11 @@
-"""neumann: an embeddable Raft store whose backups can be trusted.
+"""neumann: an embedded Raft store with continuous backup and point-in-time restore.
 
     async with neumann.open("/var/lib/mine") as db:              # in this process, one node
     async with neumann.connect("h1:7878,h2:7878") as db:         # a cluster
         await db.put("cities", "berlin", {"population": 3_700_000})
         row = await db.get("cities", "berlin")
 
-Both give the same `Store`; errors are the classes of neumann.errors.
+Both return a `Store`. Errors are the classes of neumann.errors.
 """
 
 from __future__ import annotations
@@ -143,8 +143,8 @@ def connect(
 ) -> Client:
     """A client of the cluster that listens at these addresses, separated by commas.
 
-    With `ca_file`, the authority of the cluster's certificates, it uses TLS. A client
-    without a token can show a certificate: `cert_file`, and `key_file` if the key is not in it."""
+    With `ca_file`, the cluster's certificate authority, it uses TLS. Instead of a token, a client can
+    present a certificate: `cert_file`, and `key_file` if the key is in a separate file."""
     from neumann.client import Client
     from neumann.env.tls import Credentials, client_context
 

@@ -32,7 +32,7 @@ _READS_PER_YIELD = 128
 
 
 class EmbeddedStore(Store):
-    """A Store in this process. Made by `neumann.open`."""
+    """A Store whose node runs in this process. Created by `neumann.open`."""
 
     def __init__(self, path: str, config: Config | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._timeout_s = timeout_s

@@ -36,7 +36,7 @@ __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store",
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_ROWS_A_TURN = 1000  # each turn costs a switch of threads
+_ROWS_A_TURN = 1000  # each fetch costs a thread switch
 
 
 def _blocking(
@@ -53,7 +53,7 @@ def _blocking(
 
 
 class Store(LocksAndWatches):
-    """A neumann.Store without asyncio. Made by `open` and `connect`; a context manager."""
+    """A neumann.Store without asyncio. Created by `open` and `connect`; a context manager."""
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
@@ -151,7 +151,7 @@ class Store(LocksAndWatches):
         reverse: bool = False,
         stale: bool = False,
     ) -> Iterator[Row]:
-        """Rows in the order of their keys, page by page; each page is of one moment."""
+        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
         rows = self._store.scan(
             table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
         )

@@ -1,7 +1,6 @@
-"""`neumann`: runs one node until SIGTERM or SIGINT; SIGHUP has it read its configuration again.
+"""`neumann`: runs one node until SIGTERM or SIGINT. SIGHUP reloads the configuration.
 
-It reads the configuration, starts the node and its two servers, prints one line when they are ready, and
-stops them in the opposite order. An error is one line on standard error, and the exit code of its class.
+It prints one line when the node is ready. An error is one line on standard error, with its class's exit code.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import importlib
 import json
 import logging
 import os
-import socket
 import sys
 from typing import NoReturn, TextIO
 
@@ -23,13 +21,9 @@ from neumann import __version__
 from neumann.cli import extras, output, security, settings
 from neumann.config import Config, LogConfig, unknown_names
 from neumann.env import daemon
-from neumann.env.tls import tls_of
 from neumann.errors import BadInput, NeumannError, StorageFailed
-from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.node import startup
-from neumann.node.formation import Formation
-from neumann.runtime import real_env
+from neumann.node.explain import explain_start
 from neumann.server.running import running
 
 log = logging.getLogger("neumann")
@@ -43,17 +37,18 @@ def main() -> None:
         source = _Settings(arguments)
         config = source.read()
         for name in unknown_names(os.environ):
-            _say(sys.stderr, f"neumann: environment: {name} has no effect; keys are like NEUMANN_NODE__ID\n")
+            _write(
+                sys.stderr, f"neumann: environment: {name} has no effect; keys are like NEUMANN_NODE__ID\n"
+            )
         if arguments.check_config:
             security.check_files(config)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
             return
         begin_log(config.log)
-        uvloop.run(
-            _explain(config, arguments.bootstrap)
-            if arguments.explain_start
-            else _serve(config, source, arguments.bootstrap)
-        )
+        if arguments.explain_start:
+            sys.stdout.write(uvloop.run(explain_start(config, bootstrap=arguments.bootstrap)))
+        else:
+            uvloop.run(_serve(config, source, arguments.bootstrap))
     except NeumannError as error:
         _end(error)
     except OSError as error:
@@ -63,13 +58,12 @@ def main() -> None:
 
 
 def _end(error: NeumannError) -> NoReturn:
-    _say(sys.stderr, f"neumann: {output.one_line(error)}\n")
+    _write(sys.stderr, f"neumann: {output.one_line(error)}\n")
     sys.exit(error.exit_code)
 
 
-def _say(stream: TextIO | None, text: str) -> None:
-    """Write a message. A full disk under the log, or a reader that has gone, must not end a node. `stream` is
-    None if it was closed before the start."""
+def _write(stream: TextIO | None, text: str) -> None:
+    """A full disk or a closed pipe must not stop a node. `stream` is None if it was closed at the start."""
     if stream is not None:
         with contextlib.suppress(OSError):
             stream.write(text)
@@ -77,7 +71,7 @@ def _say(stream: TextIO | None, text: str) -> None:
 
 
 def _drop_unwritten() -> None:
-    """Python tries again to write at the exit, and would end with its own exit code if that fails too."""
+    """Python flushes again at exit, and would replace our exit code if that failed too."""
     for stream in filter(None, (sys.stdout, sys.stderr)):
         try:
             stream.flush()
@@ -118,7 +112,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 class _Settings:
-    """The configuration as the command line names it; server/reload.py reads it again."""
+    """The configuration file with the overrides of the command line. A reload reads it again."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._path = arguments.config
@@ -155,61 +149,13 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
             server.reload.on_sighup()
         daemon.tune_collector()
         own = config.node
-        _say(
+        _write(
             sys.stdout,
             f"neumann {__version__} node {own.id} ready: rpc {own.listen}, admin {own.admin_listen}, "
             f"data {own.data_dir}\n",
         )
-        _tell_systemd()
+        daemon.notify_systemd()
         await server.until(stop)
-
-
-def _tell_systemd() -> None:
-    """End the start of a unit with Type=notify. A start that was refused ends before, and so fails."""
-    place = os.environ.pop("NOTIFY_SOCKET", "")  # pop: it is not for archive_command
-    if place:
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-            notify.sendto(b"READY=1", place.replace("@", "\0", 1) if place[0] == "@" else place)
-
-
-async def _explain(config: Config, bootstrap: bool) -> None:
-    """Print what is in the data directory, what the peers answer, and what a start would do. Start
-    nothing."""
-    env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
-    formation = Formation(env, config, paths, 0)
-    on_disk = startup.look(env.disk, paths, config.node.id, config.node.advertise)
-    answers = await formation.ask()
-    peers = formation.peers
-    decision = startup.decide(
-        on_disk, config.node.id, peers, answers, bootstrap=bootstrap, repo=config.backup.repo
-    )
-    formation.close()
-    await env.net.close()
-    lines = [f"here: {_disk_text(on_disk)}"]
-    for peer in sorted(peers):
-        lines.append(f"{peer}: {_answer_text(answers[peer]) if peer in answers else 'does not answer'}")
-    lines.append(f"start: {decision.action} ({decision.reason})")
-    if decision.remedy:
-        lines.append(f"remedy: {decision.remedy}")
-    sys.stdout.write("\n".join(lines) + "\n")
-
-
-def _disk_text(on_disk: startup.DiskState) -> str:
-    parts = [
-        "a restore that was interrupted" if on_disk.journal else "",
-        f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",
-        "a vote" if on_disk.vote else "",
-        f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote"
-        if on_disk.data
-        else "",
-    ]
-    return ", ".join(part for part in parts if part) or "nothing"
-
-
-def _answer_text(answer: startup.Answer) -> str:
-    timeline = f" on timeline {answer.history.timeline}" if answer.history else ""
-    leader = f", leader {answer.leader}" if answer.leader else ", no leader"
-    return f"{'has a vote' if answer.vote else 'no vote'}{timeline}{leader}"
 
 
 # --- the log -------------------------------------------------------------------------------------

@@ -1,15 +1,16 @@
 """A client of a cluster, over RPC: `async with neumann.connect("h1:7878,h2:7878") as db: ...`.
 
-client.py   repeats requests until they are done
-contact.py  finds the leader
-session.py  makes it safe to repeat a write
-link.py     one connection
-rows.py     rows and operations
-watch.py    watches
-locks.py    locks; lock_queue.py has their waiters, urgent.py their connection
+client.py      retries requests
+contact.py     finds the leader
+session.py     makes retried writes idempotent
+link.py        one connection
+rows.py        rows and batch operations
+arguments.py   argument validation
+watch.py       watches
+locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
 background.py  work that outlives a call
-blocking.py locks and watches for neumann.sync
-store.py    the base of this store and of the embedded one
+blocking.py    locks and watches for neumann.sync
+store.py       the base class of the client and the embedded store
 """
 
 from __future__ import annotations

@@ -1,19 +1,18 @@
 """`Client`: a Store over the network.
 
-The client sends its requests to the leader, and finds the next leader when it changes (contact.py). Until
-`timeout_s` it repeats reads, and requests that certainly did nothing.
+The client sends requests to the leader and follows leader changes (contact.py). Until `timeout_s` it retries
+reads, and requests that certainly had no effect.
 
-Writes go into a session of the client under a serial number (thesis 6.3), and the cluster applies each serial
-once. So the client can repeat a write even if it does not know whether an earlier attempt took effect. Only
-when the time is over does the write end as OutcomeUnknown. At most SESSION_SERIALS_MAX writes are open at a
-time, and further ones wait in the client. That wait ends only when the server has answered nothing for
-`timeout_s`.
+Each write carries a session id and a serial number (Raft thesis 6.3), and the cluster applies each serial
+once. So the client also retries a write whose outcome it does not know, and raises OutcomeUnknown only at the
+timeout. At most SESSION_SERIALS_MAX writes are in flight. Further ones queue in the client, and time out only
+when the server has not responded to any request for `timeout_s`.
 
-A refusal (Paused, BackPressure, a full disk) means that nothing was done, and is raised at once. After an
-attempt without an answer it says nothing about that attempt, so the client goes on.
+A rejection (Paused, BackPressure, DiskFull) means that nothing was written, and is raised immediately. After
+an attempt without a response it proves nothing about that attempt, so the client keeps retrying.
 
-The client keeps the cluster id and the timeline of the first answer. If a later answer has others, it raises
-WrongHistory or TimelineChanged.
+The client pins the cluster id and the timeline of the first response. If they change, it raises WrongHistory
+or TimelineChanged.
 """
 
 from __future__ import annotations
@@ -40,15 +39,15 @@ from neumann.machine.outcome import Outcome, index_of
 from neumann.query.statement import Params, QueryResult
 
 _ATTEMPT_S = 2.0
-"""How long one attempt of a write, get or watch waits: a dead machine does not close the connection."""
+"""The timeout of one attempt at a write, get or watch: a dead machine does not close the connection."""
 _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
-"""Refusals that end when another node leads. The caller decides about all others."""
+"""Errors that a leader change resolves. All others are raised to the caller."""
 _TIMEOUT_S = 10.0
 
 
 class Client(Store):
-    """A Store over the network. Made by `neumann.connect`; connects at first use."""
+    """A Store over the network, created by `neumann.connect`. It connects on first use."""
 
     def __init__(
         self,
@@ -69,12 +68,12 @@ class Client(Store):
 
     @property
     def cluster_id(self) -> bytes | None:
-        """The cluster of the first answer; None before."""
+        """The pinned cluster id; None before the first response."""
         return self._cluster.cluster_id
 
     @property
     def timeline(self) -> str | None:
-        """The timeline of the first answer; None before."""
+        """The pinned timeline; None before the first response."""
         return self._cluster.timeline
 
     async def __aenter__(self) -> Self:
@@ -91,7 +90,7 @@ class Client(Store):
                         error = caught
                     await asyncio.sleep(_RETRY_S)
         except TimeoutError:
-            raise error or Unavailable(f"no node answered within {self._timeout_s:g} s") from None
+            raise error or Unavailable(f"no node responded within {self._timeout_s:g} s") from None
 
     async def close(self) -> None:
         """Close the connections of this event loop."""
@@ -161,7 +160,7 @@ class Client(Store):
     async def _changes(
         self, table: str, prefix: str, since: int | None, wait_s: float
     ) -> tuple[Sequence[Any], int]:
-        """A watcher waits at the server, so it takes no turn from other calls."""
+        """A watch is a long poll, so it does not count against the limit on concurrent calls."""
         wait_s = min(wait_s, WATCH_S, self._timeout_s / 3)
         asked = (table, prefix, since, wait_s, self.timeline or "")
         changes, through = await self._ask(
@@ -174,8 +173,7 @@ class Client(Store):
     async def _commit(self, plain: Command) -> int:
         """Commit a command in this client's session.
 
-        If the session had expired before the first attempt, nothing was done: the command goes into a new
-        one."""
+        If the session had expired before the first attempt, nothing was written, and a new one is used."""
         contact, begun_s = self._here(), asyncio.get_running_loop().time()
         head, value = plain[:4], plain[6]
         while True:
@@ -207,7 +205,7 @@ class Client(Store):
             return contact.session
 
     async def _until_known(self, raw: bytes, deadline: float) -> tuple[tuple[int, int], bool]:
-        """Send a command that has a session until an answer comes.
+        """Retry a command that has a session until there is a response.
 
         Returns ((index, outcome), whether an earlier attempt may have reached the cluster).
         """
@@ -224,7 +222,7 @@ class Client(Store):
                     return (index, outcome), is_open
             except TimeoutError:
                 is_open = is_open or link is not None
-                error: NeumannError = Unavailable(f"no answer to a write within {self._timeout_s:g} s")
+                error: NeumannError = Unavailable(f"no response to a write within {self._timeout_s:g} s")
             except (Unavailable, OutcomeUnknown, Paused) as caught:
                 error = caught
                 is_open = is_open or isinstance(caught, OutcomeUnknown)
@@ -236,7 +234,7 @@ class Client(Store):
                 if not is_open:
                     raise error
                 raise OutcomeUnknown(
-                    f"the outcome of a write was not told within {self._timeout_s:g} s: {error.message}",
+                    f"the outcome of a write is unknown after {self._timeout_s:g} s: {error.message}",
                     remedy="read the row to see whether it took effect",
                 )
             await asyncio.sleep(_RETRY_S)
@@ -247,15 +245,15 @@ class Client(Store):
     # --- requests to the leader ------------------------------------------------------------------
 
     async def _call(self, method: str, params: Sequence[Any], *, repeatable: bool = False) -> Any:
-        """Ask the leader when it is this request's turn.
+        """Send a request to the leader, within the limit on concurrent calls.
 
-        Reads and `repeatable` requests are repeated after a broken connection too.
+        Reads and `repeatable` requests are also retried after a broken connection.
         """
         contact, begun_s = self._here(), asyncio.get_running_loop().time()
         repeatable = repeatable or method in ("get", "scan", "query", "tables", "status")
         async with contact.turns:
             deadline = contact.deadline(begun_s, self._timeout_s)
-            attempt_s = _ATTEMPT_S if method == "get" else math.inf  # the others may have much to do
+            attempt_s = _ATTEMPT_S if method == "get" else math.inf  # other requests may take long
             answer = await self._ask(
                 contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
             )
@@ -272,15 +270,15 @@ class Client(Store):
         repeatable: bool,
         attempt_s: float,
     ) -> Any:
-        """Ask the leader, and repeat a request that certainly did nothing. Without an answer in `attempt_s`,
-        look for the leader again, and wait twice as long: it may only be slow."""
+        """Send a request, and retry it if it certainly had no effect. Without a response in `attempt_s`,
+        look for the leader again and double that timeout, because the leader may only be slow."""
         while True:
             link = None
             try:
                 async with asyncio.timeout_at(deadline) as limit:
                     link = await contact.link()
                     limit.reschedule(min(deadline, contact.loop.time() + attempt_s))
-                    if method.startswith("admin.") and not link.leads:  # that is for the leader only
+                    if method.startswith("admin.") and not link.leads:  # only the leader accepts admin.*
                         return await link.call(method.removeprefix("admin."), tuple(params[0].values()))
                     return await link.call(method, params)
             except TimeoutError:
@@ -290,7 +288,7 @@ class Client(Store):
                 if repeatable and contact.loop.time() + _RETRY_S < deadline:
                     attempt_s *= 2
                     continue
-                text = f"no answer to {method} within {self._timeout_s:g} s"
+                text = f"no response to {method} within {self._timeout_s:g} s"
                 raise (OutcomeUnknown if may_be_done else Unavailable)(text) from None
             except asyncio.CancelledError:
                 if link is not None and method == "query":

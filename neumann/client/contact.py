@@ -1,10 +1,10 @@
-"""What a client has in one event loop: the link to the leader, and a session.
+"""A client's state in one event loop: the connection to the leader, and a session.
 
-Connections and futures belong to their event loop. So a client has a Contact for each loop that uses it. It
-works in a second `asyncio.run`, in a second thread, and in a forked child.
+Connections and futures belong to their event loop, so a client has one Contact per loop. That lets it work in
+a second `asyncio.run`, in another thread, and in a forked child.
 
-If the client can't reach the leader, a follower passes its requests on. That is slower, so the client looks
-for the leader again from time to time, in the background.
+If the leader is unreachable, a follower forwards the requests. That is slower, so the client periodically
+looks for the leader in the background.
 """
 
 from __future__ import annotations
@@ -26,15 +26,14 @@ from neumann.format import rpc
 _DIAL_TIMEOUT_S = 2.0
 _REFUSES_PLAIN = 'it ended the connection; if it has tls = "require", connect with ca_file="ca.pem"'
 _TURNS = 400
-"""Below what a server works on at a time for one connection."""
+"""Concurrent calls on one connection; below the server's limit."""
 _SEARCH_S = 10.0
 """How often a client that uses a follower looks for the leader."""
 
 
 @dataclass
 class Cluster:
-    """What a client knows of the cluster: addresses, and what it pins at the first answer. It shows its
-    credentials to each server."""
+    """The known addresses, the identity pinned at the first response, and the client's credentials."""
 
     addresses: list[str]
     cluster_id: bytes | None = None
@@ -48,9 +47,8 @@ class Cluster:
 
 
 class Contact:
-    """`answered_s` is when the newest answer came, and at first when the client began to ask. `turns` bounds
-    the requests on their way: further ones wait in the client, and not at the server, which would refuse
-    them.
+    """`answered_s` is the time of the last response, or of the first request. `turns` limits the requests in
+    flight, so that further ones queue in the client instead of being rejected by the server.
     """
 
     def __init__(self, cluster: Cluster, timeout_s: float) -> None:
@@ -68,13 +66,13 @@ class Contact:
         self._search: asyncio.Task[None] | None = None
 
     def deadline(self, begun_s: float, timeout_s: float) -> float:
-        """When a request that began at `begun_s` has waited too long: the time in the client's own queue does
-        not count while the server answers others. Unavailable if that time is over."""
+        """The deadline of a request that started at `begun_s`; Unavailable if it has passed. Time in the
+        client's own queue does not count while the server responds to other requests."""
         now_s = self.loop.time()
         self.answered_s = self.answered_s or now_s
         deadline = max(begun_s, self.answered_s) + timeout_s
         if deadline <= now_s:
-            raise Unavailable(f"the server answered nothing within {timeout_s:g} s; nothing was sent")
+            raise Unavailable(f"no response from the server within {timeout_s:g} s; nothing was sent")
         return deadline
 
     def close(self) -> None:
@@ -87,7 +85,7 @@ class Contact:
         self._link, self._retired = None, []
 
     def leave(self, link: Link) -> None:
-        """Use this link for no new request. It stays open while other calls wait for answers on it."""
+        """Send no new requests on this link. It stays open until the pending ones have their responses."""
         if self._link is link:
             self._link = None
         link.retire()
@@ -145,12 +143,12 @@ class Contact:
         if hello is None:
             return None
         link, answer = hello
-        if link.leads or local.is_address(address):  # only its own node needs no credentials, and forwards
+        if link.leads or local.is_address(address):  # the local node forwards, and needs no credentials
             return link
         leader = answer["members"].get(answer["leader"])
         try:
             referred = None if leader is None else await self._hello(leader, reasons)
-        except NeumannError:  # from here that address leads to something else
+        except NeumannError:  # from this machine, that address reaches another cluster
             return link
         except BaseException:
             link.close()
@@ -165,7 +163,7 @@ class Contact:
             return None
         if not referred[0].leads:
             referred[0].close()
-            reasons.append(f"{leader} leads no more")
+            reasons.append(f"{leader} is no longer the leader")
             return None
         if leader not in self._cluster.addresses:
             self._cluster.addresses.append(leader)
@@ -185,7 +183,7 @@ class Contact:
         except BaseException as error:
             link.close()
             if isinstance(error, OSError | TimeoutError | Unavailable | OutcomeUnknown):
-                text = error.message if isinstance(error, NeumannError) else str(error) or "no answer"
+                text = error.message if isinstance(error, NeumannError) else str(error) or "no response"
                 is_reset = isinstance(error, ConnectionResetError | OutcomeUnknown)
                 if is_reset and context is None and not local.is_address(address):
                     text = _REFUSES_PLAIN

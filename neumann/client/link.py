@@ -14,9 +14,9 @@ from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 
 
 class Link(asyncio.Protocol):
-    """Sends requests and gives each answer to the future of its request. `transport` is None while down.
+    """Sends requests, and resolves each one's future with its response. `transport` is None while down.
 
-    `leads`: the server at the other end said that it leads. `leader`: the node that it named.
+    `leader` is the leader that the server reported, and `leads` whether that is the server itself.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._fail(OutcomeUnknown("the connection broke before the answer came"))
+        self._fail(OutcomeUnknown("the connection was lost before the response arrived"))
 
     def _fail(self, error: NeumannError) -> None:
         calls, self._calls = self._calls, {}
@@ -56,12 +56,11 @@ class Link(asyncio.Protocol):
             if self._is_retired:
                 self.retire()
         except (ValueError, TypeError, msgpack.UnpackException):
-            self._fail(OutcomeUnknown("the server sent what is no MessagePack-RPC"))
+            self._fail(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
             self.close()
 
     def call(self, method: str, params: Sequence[object]) -> asyncio.Future[Any]:
-        """Send a request; the future gets its answer. All requests of one turn of the loop leave in one
-        write."""
+        """Send a request. All requests of one loop iteration are sent in a single write."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         if self.transport is None:
@@ -86,7 +85,7 @@ class Link(asyncio.Protocol):
             self.transport.write(b"".join(outbox))
 
     def retire(self) -> None:
-        """Close the connection as soon as nobody waits for an answer on it. No new request may follow."""
+        """Close the connection as soon as no call is pending on it. No new request may follow."""
         self._is_retired = True
         if all(future.done() for future in self._calls.values()):
             self.close()

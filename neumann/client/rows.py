@@ -1,4 +1,4 @@
-"""Rows, the operations of a batch, and `Rows`: what a store does with them."""
+"""Rows, batch operations, and `Rows`, the row methods of every store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _PAGE_ROWS = 1000
 _READY_POLL_S = 0.05
 _BACKOFF_S_MAX = 1.0
 _WAITS_DOUBLE = 6
-"""How often the longest wait between two tries of an update doubles."""
+"""How many times an update's backoff doubles."""
 
 
 class Row(NamedTuple):
@@ -38,7 +38,7 @@ class Row(NamedTuple):
 
 
 class Put(NamedTuple):
-    """An operation of a batch."""
+    """A batch operation that writes a row."""
 
     table: str
     key: str
@@ -49,7 +49,7 @@ class Put(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """An operation of a batch."""
+    """A batch operation that deletes a row."""
 
     table: str
     key: str
@@ -57,7 +57,7 @@ class Delete(NamedTuple):
 
 
 class Check(NamedTuple):
-    """An operation of a batch that writes nothing and only states a condition."""
+    """A batch operation that only checks a condition."""
 
     table: str
     key: str
@@ -66,7 +66,7 @@ class Check(NamedTuple):
 
 
 class Extend(NamedTuple):
-    """An operation of a batch that writes no row: this one expires that much later from now on."""
+    """A batch operation that resets a row's expiry to `expires_in` seconds from now, without writing it."""
 
     table: str
     key: str
@@ -117,7 +117,7 @@ class Rows(ABC):
     ) -> int:
         """Write a row; returns its revision. ConditionFailed if a condition does not hold.
 
-        The cluster deletes the row after `expires_in` seconds, unless somebody writes it again before."""
+        With `expires_in`, the row is deleted after that many seconds, unless it is written again first."""
         if expires_in is not None:
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
         wanted = condition(if_absent, if_revision)
@@ -135,10 +135,10 @@ class Rows(ABC):
         return await self._write(batch_of(operations))
 
     async def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
-        """Replace a row's value by what `function` makes of it; returns the new value.
+        """Replace a row's value with `function(value)`, and return the new value.
 
-        `function` gets None if there is no row. It runs again if another client has changed the row
-        meanwhile, so no change is lost. An exception in it ends the update, and nothing is written."""
+        `function` gets None if there is no row. It runs again after a concurrent change, so no update is
+        lost. If it raises, nothing is written."""
         update = Update(self, table, key)
         row = asyncio.get_running_loop(), update.table, update.key
         async with self._turns.setdefault(row, asyncio.Lock()):  # queue, rather than conflict with each other
@@ -160,8 +160,8 @@ class Rows(ABC):
     ) -> int:
         """Delete the rows of a table, or those with a prefix, in batches; returns how many there were.
 
-        `progress` gets the number so far after each batch. Rows that others write meanwhile may stay. If an
-        error ends it early, the rest is still there: call it again."""
+        `progress` gets the running total after each batch. Rows that are written concurrently may remain.
+        After an error, call it again to delete the rest."""
         deleted, start = 0, ""
         while True:
             count, start = await self._delete_page(table, prefix, start)
@@ -215,7 +215,7 @@ class Rows(ABC):
         reverse: bool = False,
         stale: bool = False,
     ) -> AsyncIterator[Row]:
-        """Rows in the order of their keys, page by page; each page is of one moment."""
+        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
         table, prefix = text("table", table), text("prefix", prefix)
         start, stop = text("start", start), text("stop", stop)
         remaining = arguments.count("limit", limit)
@@ -239,7 +239,7 @@ class Rows(ABC):
 
     @abstractmethod
     async def _feature_level(self) -> int:
-        """What all nodes of the cluster can do (docs/internals/format.md, Versions)."""
+        """The feature level that all nodes support (docs/internals/format.md, Versions)."""
 
     @abstractmethod
     async def tables(self, *, stale: bool = False) -> list[str]:
@@ -258,11 +258,11 @@ class Rows(ABC):
 
     @abstractmethod
     async def snapshot(self) -> dict[str, Any]:
-        """Make and publish a snapshot on a majority."""
+        """Take a snapshot, and publish it on a majority."""
 
     @abstractmethod
     async def restore_point(self, name: str) -> dict[str, Any]:
-        """Name this moment, as a target for wal-replay."""
+        """Create a named restore point, as a target for point-in-time recovery."""
 
     @abstractmethod
     async def status(self) -> Status:
@@ -329,7 +329,7 @@ class Update:
 def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | None:
     """The condition as a command has it; BadInput if both are given."""
     if if_absent and if_revision is not None:
-        raise BadInput("if_absent and if_revision exclude each other")
+        raise BadInput("if_absent and if_revision are mutually exclusive")
     if if_absent:
         return (command.ABSENT,)
     return (command.REVISION, if_revision) if if_revision is not None else None

@@ -1,8 +1,8 @@
-"""The client's side of a session (machine/sessions.py): serials, and which of them are still open.
+"""The client's side of a session (machine/sessions.py): serial numbers, and which are in flight.
 
-The cluster remembers the outcomes of the last SESSION_SERIALS_MAX serials only. A new serial would push out
-the oldest one. So `take` waits until the oldest has ended: its command might still be sent again. It also
-waits while many bytes are on their way: the server could not answer them all in time.
+The cluster remembers only the outcomes of the last SESSION_SERIALS_MAX serials. `take` therefore waits while
+a new serial would evict one that may still be retried. It also limits the bytes in flight, so that the server
+can respond to all of them in time.
 """
 
 from __future__ import annotations
@@ -26,15 +26,14 @@ class Session:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def take(self, size: int = 0) -> int:
-        """The next serial, for a command of about `size` bytes; waits until there is room for it. It stays
-        open until `end`."""
-        while not self._has_room(size):
+        """Wait for the next serial, for a command of about `size` bytes. It is in flight until `end`."""
+        while not self._has_capacity(size):
             turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.append(turn)
             try:
                 await turn
             except asyncio.CancelledError:
-                self._wake()  # this caller may have had the turn
+                self._wake()  # this caller may have been the one to wake up
                 raise
         serial, self._next = self._next, self._next + 1
         self._open[serial] = size
@@ -42,19 +41,19 @@ class Session:
         return serial
 
     def end(self, serial: int) -> None:
-        """The command of this serial is not sent again."""
+        """The command with this serial will not be retried."""
         self._bytes -= self._open.pop(serial)
         self._wake()
 
     def _wake(self) -> None:
-        room = SESSION_SERIALS_MAX - (self._next - next(iter(self._open), self._next))
-        while self._waiting and room > 0:
+        free = SESSION_SERIALS_MAX - (self._next - next(iter(self._open), self._next))
+        while self._waiting and free > 0:
             turn = self._waiting.popleft()
             if not turn.done():
                 turn.set_result(None)
-                room -= 1
+                free -= 1
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         if self._open and self._bytes + size > _BYTES_MAX:
             return False
         return self._next - next(iter(self._open), self._next) < SESSION_SERIALS_MAX

@@ -1,7 +1,7 @@
 """Runs an operator's shell command (archive_command) in its own process group, with a time limit.
 
-Only exit status 0 is success. Every other end has a reason, so that each can be counted. The command has
-ended when its shell has; what the shell left running in its group is killed.
+Only exit status 0 is success. Each failure has a reason, which is counted in the metrics. The command is done
+when its shell exits; any process left in its group is then killed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from neumann.env.doors import CommandEnd
 
 _STDERR_TAIL_BYTES = 2000
 _READ_BYTES = 65536
-_LAST_WORDS_S = 0.2
+_STDERR_DRAIN_S = 0.2
 """How long to read standard error after the end. A process that left the group may keep it open."""
 _NOT_FOUND_STATUS = 127
 _NOT_EXECUTABLE_STATUS = 126
@@ -33,7 +33,7 @@ async def run_command(command: str, directory: str, timeout_s: float) -> Command
 
 async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
     read_end, write_end = os.pipe()
-    said = _LastWords(read_end)
+    stderr = _StderrTail(read_end)
     try:
         try:
             process = subprocess.Popen(
@@ -46,28 +46,28 @@ async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
             )
         finally:
             os.close(write_end)
-        return await _end_of(process, said, timeout_s)
+        return await _end_of(process, stderr, timeout_s)
     finally:
-        said.close()
+        stderr.close()
 
 
-async def _end_of(process: subprocess.Popen[bytes], said: _LastWords, timeout_s: float) -> CommandEnd:
+async def _end_of(process: subprocess.Popen[bytes], stderr: _StderrTail, timeout_s: float) -> CommandEnd:
     try:
         async with asyncio.timeout(timeout_s):
             await exit_status(process)
     except TimeoutError:
-        return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
+        return CommandEnd("timeout", -1, f"killed after {timeout_s:g} s")
     finally:
         await _kill_group(process)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_LAST_WORDS_S):
-            await said.ended.wait()
+        async with asyncio.timeout(_STDERR_DRAIN_S):
+            await stderr.ended.wait()
     status = process.returncode
     assert status is not None
-    return CommandEnd(_reason(status), status, said.tail.decode(errors="replace").strip())
+    return CommandEnd(_reason(status), status, stderr.tail.decode(errors="replace").strip())
 
 
-class _LastWords:
+class _StderrTail:
     """The last bytes of standard error, from a pipe of our own. With asyncio's pipe, `wait` would wait for
     every process that can write to it.
 

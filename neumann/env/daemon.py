@@ -6,6 +6,7 @@ Library code that runs in an application's process must not call these.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import os
 import resource
@@ -49,6 +50,14 @@ def on_stop_signals(stop: Callable[[], None]) -> None:
 def on_reload_signal(reload: Callable[[], None]) -> None:
     """Call `reload` in the running loop on SIGHUP."""
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
+
+
+def notify_systemd() -> None:
+    """Report readiness to a unit with Type=notify. A refused start exits before this, so the unit fails."""
+    address = os.environ.pop("NOTIFY_SOCKET", "")  # archive_command must not inherit it
+    if address:
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
+            notify.sendto(b"READY=1", address.replace("@", "\0", 1) if address[0] == "@" else address)
 
 
 def take_over(control_fd: int, lock_fd: int) -> socket.socket:

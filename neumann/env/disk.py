@@ -1,7 +1,7 @@
 """The real disk, through the operating system's own calls. Only this module opens files.
 
-A process without a free descriptor gets one again when a connection ends, or when the program around it
-closes a file. So a thread waits for that. The event loop never waits: it is what closes the connections.
+Running out of descriptors is usually transient, so a worker thread waits for a free one. The event loop never
+waits, because it is the one that closes connections.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from neumann.errors import InUse
 _NO_FILE = frozenset({errno.EISDIR, errno.ENXIO, errno.ENODEV})
 """The errors of open(2) for a directory that is to be written, and for sockets and devices."""
 _WRITE = os.O_RDWR | os.O_NOFOLLOW
-"""A link is read through, and never written through: it may lead anywhere, and root may be writing."""
+"""Never write through a symbolic link: it may point anywhere, and root may be writing."""
 _NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
 _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 """The file system does not know the request, as with network mounts."""
@@ -36,7 +36,7 @@ _POLL_S = 0.05
 T = TypeVar("T")
 
 
-def _patiently(call: Callable[[], T]) -> T:
+def _retrying(call: Callable[[], T]) -> T:
     """The result of a call that needs a descriptor. A thread waits up to a minute until one is free."""
     deadline = time.monotonic() + _WAIT_S
     while True:
@@ -136,10 +136,10 @@ class RealDisk:
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         flags = os.O_CLOEXEC | (_WRITE if write else os.O_RDONLY)
         if create:
-            return RealFile(_patiently(lambda: os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o640)))
+            return RealFile(_retrying(lambda: os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o640)))
         try:
             # Opening a FIFO would wait for a writer.
-            fd = _patiently(lambda: os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY))
+            fd = _retrying(lambda: os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY))
         except OSError as error:
             if write and error.errno == errno.ELOOP:
                 raise no_file(path, "link") from error
@@ -166,7 +166,7 @@ class RealDisk:
 
     def list(self, path: str) -> list[str]:
         try:
-            return sorted(_patiently(lambda: os.listdir(path)))
+            return sorted(_retrying(lambda: os.listdir(path)))
         except FileNotFoundError:
             return []
 
@@ -199,10 +199,10 @@ class RealDisk:
 
     def remove_tree(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            _patiently(lambda: shutil.rmtree(path))
+            _retrying(lambda: shutil.rmtree(path))
 
     def sync_dir(self, path: str) -> None:
-        fd = _patiently(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        fd = _retrying(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
             _sync(fd, os.fsync)
         finally:

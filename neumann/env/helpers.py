@@ -22,14 +22,13 @@ if TYPE_CHECKING:
     from subprocess import Popen
 
 _HELPERS_MAX = 3
-"""Each takes the memory of a job, and the command can't make jobs fast enough for many more."""
+"""Each needs memory for a job, and the command can't produce jobs fast enough for more."""
 _DIE_WITH_PARENT = "import ctypes; ctypes.CDLL(None).prctl(1, 9); "  # PR_SET_PDEATHSIG, SIGKILL
-_REMEDY = "run it again; with `taskset -c 0` before it, the command needs no helper, and less memory"
+_REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and less memory"
 
 
 def useful_count(disk: Files) -> int:
-    """How many helpers would be of use: 0 on one core, for work that yields to a node, or for a disk that
-    other processes can't reach."""
+    """The useful number of helpers: 0 on one core, at idle priority, or for a simulated disk."""
     if not hasattr(os, "sched_getaffinity"):  # only Linux can kill the helpers when their parent dies
         return 0
     cores = len(os.sched_getaffinity(0))
@@ -39,7 +38,7 @@ def useful_count(disk: Files) -> int:
 
 
 class Helpers:
-    """Runs up to `count` jobs at once. Call `close` in any case. A job's error comes from a later call."""
+    """Runs up to `count` jobs concurrently. Always call `close`. A later call raises a job's error."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -48,7 +47,7 @@ class Helpers:
         self._results: list[dict[str, Any]] = []
 
     def submit(self, function: str, params: Mapping[str, object]) -> None:
-        """Begin a job. If all helpers are busy, wait for the oldest job first."""
+        """Start a job. If all helpers are busy, wait for the oldest job first."""
         request = worker.encode_job(function, params)
         if len(self._busy) == self.count:
             self._collect_oldest()
@@ -58,7 +57,7 @@ class Helpers:
             process.stdin.write(request)
             process.stdin.flush()
         except OSError as error:
-            raise StorageFailed(f"no helper process takes the job: {error}", remedy=_REMEDY) from error
+            raise StorageFailed(f"can't send a job to a helper process: {error}", remedy=_REMEDY) from error
         self._busy.append(process)
 
     def results(self) -> list[dict[str, Any]]:
@@ -69,7 +68,7 @@ class Helpers:
         return results
 
     def close(self) -> None:
-        """End all helpers now."""
+        """Kill all helpers."""
         for process in self._started:
             with contextlib.suppress(BrokenPipeError), process:  # a part of a job may still be unsent
                 process.kill()

@@ -21,11 +21,11 @@ from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job
 from neumann.errors import StorageFailed
 
 _NICE = 15
-"""A node that writes comes first: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a
-helper still gets a thirtieth of a core, which is enough for some 10,000 rows a second."""
+"""Writes have priority: with 5, a bulk load on two cores was 7 % slower. Beside a busy program, a helper
+still gets a thirtieth of a core, which is enough for about 10,000 rows per second."""
 _AGAIN_S = 1.0
 _NO_RESOURCES = frozenset({errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM})
-"""There is no descriptor, process or memory for it now."""
+"""Transient lack of descriptors, processes or memory."""
 log = logging.getLogger(__name__)
 
 

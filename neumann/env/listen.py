@@ -1,9 +1,9 @@
-"""A listening port that takes plain and encrypted connections.
+"""A listening port that accepts both plaintext and TLS connections.
 
-The first byte tells which one it is: TLS begins with 0x16, and no request of ours does. Which kinds are taken
-is [security] tls, and may change while the port is open. A connection gets its protocol when it has said what
-it is. Until then it has one of a few places here. When all are taken, new connections wait in the kernel, and
-the oldest one ends as soon as it has had time for a handshake.
+The first byte tells them apart: TLS starts with 0x16, and no plaintext request does. [security] tls decides
+which are accepted, and can change while the port is open. Until its handshake is done, a connection holds one
+of a few slots. When all slots are taken, new connections wait in the kernel's backlog, and the oldest one is
+dropped as soon as it has had time for a handshake.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from neumann.config import split_address
 from neumann.env.tls import Tls
 from neumann.errors import ConfigError, InUse
 
-_PLACES_MIN, _PLACES_MAX = 16, 256
+_SLOTS_MIN, _SLOTS_MAX = 16, 256
 _ENTERING_S, _ENTERING_S_MIN = 10.0, 0.25
 _BACKLOG = 1024
 _PAUSE_S = 0.01
@@ -27,8 +27,8 @@ _TLS_BEGINS = b"\x16"
 
 
 class Listener:
-    """`make` gives the protocol of each connection, and bounds them by `connections_max`. The places here
-    take an eighth more descriptors. `rejected` gets the host and the error of each failed TLS handshake."""
+    """`make` creates each connection's protocol, and enforces `connections_max`. The handshake slots use up
+    to an eighth more descriptors. `rejected` gets the host and the error of each failed TLS handshake."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Listener:
         self.make = make
         self._tls = tls
         self._sockets: list[socket.socket] = []
-        self._places = min(max(connections_max // 8, _PLACES_MIN), _PLACES_MAX)
+        self._slots = min(max(connections_max // 8, _SLOTS_MIN), _SLOTS_MAX)
         self._entering: dict[asyncio.Task[None], float] = {}
 
     async def open(self, address: str) -> None:
@@ -60,7 +60,7 @@ class Listener:
             loop.add_reader(each, self._accept, each)
 
     def close(self) -> None:
-        """Accept no more. Connections that have their protocol stay."""
+        """Stop accepting. Established connections stay open."""
         sockets, self._sockets = self._sockets, []
         for each in sockets:
             asyncio.get_running_loop().remove_reader(each)
@@ -70,14 +70,14 @@ class Listener:
 
     def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        if len(self._entering) >= self._places:
+        if len(self._entering) >= self._slots:
             oldest, begun_s = next(iter(self._entering.items()))
             if loop.time() - begun_s < _ENTERING_S_MIN:
                 self._pause(listening)
                 return
             del self._entering[oldest]
             oldest.cancel()
-        while len(self._entering) < self._places:
+        while len(self._entering) < self._slots:
             try:
                 accepted, peer = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -92,7 +92,7 @@ class Listener:
             task.add_done_callback(lambda ended: self._entering.pop(ended, None))
 
     def _pause(self, listening: socket.socket) -> None:
-        """Accept nothing for a moment. Otherwise the loop would call `_accept` again and again."""
+        """Stop accepting briefly, so that the loop does not spin on `_accept`."""
         loop = asyncio.get_running_loop()
         loop.remove_reader(listening)
         loop.call_later(_PAUSE_S, self._resume, listening)
@@ -148,7 +148,7 @@ def check_bindable(key: str, address: str) -> None:
 
 
 async def _first_byte(accepted: socket.socket) -> bytes:
-    """What the client sends first. It stays in the socket."""
+    """Peek at the first byte from the client."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
     loop.add_reader(accepted, _end, ready)

@@ -1,7 +1,6 @@
 """An event loop in its own thread, for callers that have none (neumann.sync).
 
-Any thread except the loop's own may hand in a coroutine. The caller waits for the end, and gets the result or
-the exception.
+Any thread except the loop's own may submit a coroutine, and blocks until it has returned or raised.
 """
 
 from __future__ import annotations
@@ -49,8 +48,8 @@ class LoopThread:
         if threading.current_thread() is self._thread:  # it would wait for itself
             work.close()
             raise BadInput(
-                "a function that the store runs can't use the store",
-                remedy="read what it needs before, and hand it in",
+                "the sync store can't be called from its own thread",
+                remedy="call it from another thread, not from a log handler or a finalizer",
             )
         call = _Call(work)
         try:
@@ -75,7 +74,7 @@ class LoopThread:
 
 
 class _Call(Generic[_T]):
-    """One coroutine on its way to the loop. A bare lock wakes the caller sooner than a concurrent Future."""
+    """A coroutine submitted to the loop. A bare lock wakes the caller sooner than a concurrent Future."""
 
     def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
         self.task: asyncio.Task[_T]

@@ -1,7 +1,7 @@
 """The real network between peers: this node opens one connection to each address. Messages are best effort.
 
-server/rpc.py is the listening side. Answers come back on the connection that this node opened, so they can
-come only from the configured address.
+server/rpc.py is the listening side. Responses return on the connection that this node opened, so they can
+only come from the configured address.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _SOCKET_OPTIONS = tuple(
     )
     if hasattr(socket, name)
 )
-"""A connection whose other end is silent is given up and opened again. The kernel alone would wait for
-minutes, which is longer than most partitions last."""
+"""A connection to an unresponsive peer is dropped and reopened. By default the kernel would wait for minutes,
+which is longer than most partitions last."""
 
 
 class _Link(asyncio.Protocol):
@@ -138,7 +138,7 @@ class _Link(asyncio.Protocol):
         self._peer = name_of_peer(self._transport)
         self._unpacker = rpc.new_unpacker()
         self._transport.set_write_buffer_limits(high=_OUTBOX_BYTES_MAX)
-        if self._token:  # the answer has nothing to say
+        if self._token:  # the response is ignored
             greeting = [rpc.PROTOCOL_VERSION, self._token, None, None]
             self._transport.write(rpc.pack([rpc.REQUEST, 0, "hello", greeting]))
         for data in self._waiting:
@@ -176,7 +176,7 @@ class _Link(asyncio.Protocol):
 
 
 class RealNet:
-    """See doors.Net. `token` is for a program that is no node, on a cluster that asks for one."""
+    """See doors.Net. `token` authenticates a program that is not a node."""
 
     def __init__(self, tls: Tls | None = None, token: str = "") -> None:
         self._tls = tls or Tls()

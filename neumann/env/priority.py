@@ -1,4 +1,4 @@
-"""Long work that nobody waits for takes only the time that no other process wants.
+"""Runs long background work at idle priority.
 
 A process lowers its own priority. Its parent must not do that between fork and exec: the event loop waits for
 the exec, and on a busy machine an idle child takes longer than an election timeout for it.
@@ -12,7 +12,7 @@ import threading
 import time
 
 BE_IDLE = f"from {__name__} import be_idle; be_idle(); "
-"""For the beginning of a `python -c`."""
+"""A prefix for the code of `python -c`."""
 _FREE_CPU_S = 0.75
 """Enough to start and to do a small job. An idle process on a busy machine would take minutes for that."""
 _AUTOGROUP = "/proc/self/autogroup"
@@ -21,7 +21,7 @@ _idle = threading.Event()
 
 
 def be_idle() -> None:
-    """Give this process that priority as soon as it has had its free CPU time.
+    """Lower this process to idle priority once it has used _FREE_CPU_S of CPU time.
 
     A high nice value is not enough. The kernel lets such a process finish its few milliseconds before it runs
     a server that has just got a packet, and a write takes many packets.

@@ -1,4 +1,4 @@
-"""The helper process: reads jobs from standard input, runs them, and answers on standard output.
+"""The helper process: reads jobs from standard input, and writes their results to standard output.
 
 A message is a length (4 bytes, little-endian) and MessagePack: [function, params] in, [error or nil, result]
 out. The process ends when its input ends, so it never outlives its node.
@@ -26,7 +26,7 @@ PROGRAM = f"from {__name__} import main; main()"
 
 
 def encode_job(function: str, params: Mapping[str, object]) -> bytes:
-    """The message that begins a job."""
+    """The message that starts a job."""
     return _encode((function, params))
 
 
@@ -65,9 +65,9 @@ def main() -> None:
             sink.write(answer)
             sink.flush()
         except ConnectionError:
-            os._exit(0)  # the node was killed, so nobody reads this answer, and no log should mention it
+            os._exit(0)  # the node was killed; a traceback would only clutter its log
         gc.collect()
-        if is_first:  # the first job's imports stay for good: later collections skip them
+        if is_first:  # the first job's imports are permanent, so later collections can skip them
             gc.freeze()
             is_first = False
 

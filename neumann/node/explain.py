@@ -1,0 +1,49 @@
+"""The report of `neumann --explain-start`."""
+
+from __future__ import annotations
+
+from neumann.config import Config
+from neumann.env.tls import tls_of
+from neumann.format.names import Paths
+from neumann.node import startup
+from neumann.node.formation import Formation
+from neumann.runtime import real_env
+
+
+async def explain_start(config: Config, *, bootstrap: bool) -> str:
+    """Describe the data directory, the state of the peers, and what a start would do. Changes nothing."""
+    env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
+    formation = Formation(env, config, paths, 0)
+    on_disk = startup.look(env.disk, paths, config.node.id, config.node.advertise)
+    answers = await formation.ask()
+    peers = formation.peers
+    decision = startup.decide(
+        on_disk, config.node.id, peers, answers, bootstrap=bootstrap, repo=config.backup.repo
+    )
+    formation.close()
+    await env.net.close()
+    lines = [f"here: {_disk_text(on_disk)}"]
+    for peer in sorted(peers):
+        lines.append(f"{peer}: {_answer_text(answers[peer]) if peer in answers else 'does not answer'}")
+    lines.append(f"start: {decision.action} ({decision.reason})")
+    if decision.remedy:
+        lines.append(f"remedy: {decision.remedy}")
+    return "\n".join(lines) + "\n"
+
+
+def _disk_text(on_disk: startup.DiskState) -> str:
+    parts = [
+        "a restore that was interrupted" if on_disk.journal else "",
+        f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",
+        "a vote" if on_disk.vote else "",
+        f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote"
+        if on_disk.data
+        else "",
+    ]
+    return ", ".join(part for part in parts if part) or "nothing"
+
+
+def _answer_text(answer: startup.Answer) -> str:
+    timeline = f" on timeline {answer.history.timeline}" if answer.history else ""
+    leader = f", leader {answer.leader}" if answer.leader else ", no leader"
+    return f"{'has a vote' if answer.vote else 'no vote'}{timeline}{leader}"
