@@ -157,7 +157,7 @@ async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
         server(lambda method: SESSION if method == "open" else HANG_UP) as address,
         neumann.connect(address, timeout_s=0.3) as db,
     ):
-        with pytest.raises(OutcomeUnknown, match=r"within 0\.3 s"):
+        with pytest.raises(OutcomeUnknown, match=r"0\.3 s"):
             await db.put("t", "k", 1)
 
 

@@ -62,7 +62,7 @@ class Client(Store):
                 split_address(address)
         self._cluster = Cluster(list(addresses), credentials=credentials or Credentials())
         self._timeout_s = arguments.seconds("timeout_s", timeout_s)
-        self._contacts: list[Contact] = []
+        self._contacts: dict[asyncio.AbstractEventLoop, Contact] = {}
         self._urgent: dict[Contact, UrgentContact] = {}
         self._level = 1
 
@@ -105,13 +105,14 @@ class Client(Store):
     def _here(self) -> Contact:
         """The contact of the running event loop."""
         loop = asyncio.get_running_loop()
-        for contact in self._contacts:
-            if contact.loop is loop:
-                return contact
-        self._contacts = [one for one in self._contacts if not one.loop.is_closed()]
-        self._urgent = {one: its for one, its in self._urgent.items() if not one.loop.is_closed()}
-        self._contacts.append(Contact(self._cluster, self._timeout_s))
-        return self._contacts[-1]
+        contact = self._contacts.get(loop)
+        if contact is None:  # single dict operations only: loops in other threads do the same
+            contact = self._contacts[loop] = Contact(self._cluster, self._timeout_s)
+            for other, ended in self._contacts.copy().items():
+                if other.is_closed():
+                    self._contacts.pop(other, None)
+                    self._urgent.pop(ended, None)
+        return contact
 
     async def write(self, raw: bytes) -> int:
         """Commit one encoded command (format/command.py), in its own session if it has one. Returns its

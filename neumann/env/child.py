@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from subprocess import Popen
 
 _PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+STATUS_LOST = 255
 _POLL_S_MIN, _POLL_S_MAX = 0.001, 0.02
 
 
@@ -37,11 +38,22 @@ def _interpreter() -> str:
 
 
 async def exit_status(process: Popen[Any]) -> int:
-    """Wait for the child to exit. This polls, because SIGCHLD belongs to the application."""
+    """Wait for the child to exit. This polls, because SIGCHLD belongs to the application.
+
+    If the application ignores that signal or reaps all children, the status is lost. Popen would report
+    success then, and a failed archive_command would count as archived."""
     import asyncio  # short commands use this module without an event loop
 
     pause_s = _POLL_S_MIN
-    while (status := process.poll()) is None:
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, _POLL_S_MAX)
-    return status
+    while process.returncode is None:
+        try:
+            pid, status = os.waitpid(process.pid, os.WNOHANG)
+        except ChildProcessError:
+            process.returncode = STATUS_LOST
+            break
+        if pid:
+            process.returncode = os.waitstatus_to_exitcode(status)
+        else:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _POLL_S_MAX)
+    return process.returncode

@@ -62,6 +62,7 @@ def notify_systemd() -> None:
 
 def take_over(control_fd: int, lock_fd: int) -> socket.socket:
     """The inherited control socket. Neither it nor the lock may pass on to this process's children."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the application may ignore it, which is inherited
     os.set_inheritable(control_fd, False)
     os.set_inheritable(lock_fd, False)
     return socket.socket(fileno=control_fd)

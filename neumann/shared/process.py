@@ -41,13 +41,12 @@ _HEARTBEAT_S = 1.0
 _FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
 
 
-def main(control_fd: int, lock_fd: int) -> NoReturn:
+def main(control_fd: int, lock_fd: int) -> None:
     """Run the node that standard input describes."""
     uvloop.run(_main(control_fd, lock_fd, msgpack.unpackb(sys.stdin.buffer.read())))
-    daemon.exit_now()
 
 
-async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> None:
+async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     identity, rank, data_dir, node_id, settings, restore_if_missing = request
     applications = Applications(identity, tuple(rank))
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
@@ -126,21 +125,10 @@ async def _serve(server: Running, applications: Applications) -> None:
     loop = asyncio.get_running_loop()
     listening = local.listen(server.node.config.node.data_dir, local.RPC)
     rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
-    tasks = [loop.create_task(_report_readiness(server.node, applications))]
-    tasks.append(loop.create_task(serve_admin_socket(server)))
-    for task in tasks:  # they end only with an error
-        task.add_done_callback(lambda ended: ended.cancelled() or server.node.host.fail(_error_of(ended)))
-    try:
+    server.node.host.spawn(_report_readiness(server.node, applications))
+    server.node.host.spawn(serve_admin_socket(server))
+    with contextlib.closing(rpc_server):
         await server.until(applications.stop)
-    finally:
-        rpc_server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-
-
-def _error_of(task: asyncio.Task[None]) -> BaseException:
-    return task.exception() or NeumannError(f"{task.get_coro()} has ended")
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:
@@ -193,9 +181,8 @@ def _restore(config: Config) -> None:
     except WrongHistory as error:
         if isinstance(timelines := error.detail.get("timelines"), list):
             where = ["--repo", backup.protect]
-            where += (
-                ["--encryption-key-file", backup.encryption_key_file] if backup.encryption_key_file else []
-            )
+            if backup.encryption_key_file:
+                where += ["--encryption-key-file", backup.encryption_key_file]
             error.remedy = "two instances have written to this repository; " + "; ".join(
                 f"to keep {kept}: neumann-admin timeline-retire "
                 + shlex.join([*(other for other in timelines if other != kept), *where])

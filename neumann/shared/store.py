@@ -137,7 +137,7 @@ class SharedStore(Client):
     async def _detach(self) -> NeumannError | None:
         """Returns the error with which the node stopped, if any."""
         attachment, self._attachment = self._attachment, None
-        for contact in self._contacts:  # the store may be restored before it is opened again
+        for contact in list(self._contacts.values()):  # the store may be restored before it is opened again
             contact.session = None
         if attachment is None or attachment.is_inherited:
             return None

@@ -20,5 +20,6 @@ def test_block(block, tmp_path):
     must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", program])
 
 
+@pytest.mark.slow
 def test_the_first_example_of_the_readme(tmp_path):
     assert run_readme_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3

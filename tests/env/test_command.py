@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -86,3 +87,12 @@ def test_a_command_closes_no_file_of_another_thread(tmp_path: Path) -> None:
         for thread in threads:
             thread.join()
     assert not strange
+
+
+async def test_a_lost_exit_status_is_not_a_success(tmp_path):
+    """An application that embeds a store may ignore SIGCHLD."""
+    before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        assert (await run_command("exit 1", str(tmp_path), 30)).reason != "ok"
+    finally:
+        signal.signal(signal.SIGCHLD, before)
