@@ -15,7 +15,7 @@ from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.env.disk import RealDisk
 from neumann.format.command import row_key
 from neumann.format.manifest import Manifest
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
 _HOT_ROWS = 10_000
@@ -46,7 +46,7 @@ def measure(stage: Stage) -> Measured:
 
 def _ours(directory: Path, manifest: Manifest, rows: int, seed: int) -> dict[str, float]:
     def open_store(cache_bytes: int) -> Callable[[str], object]:
-        store = Store.open(RealDisk(), str(directory), manifest, cache_bytes)
+        store = LsmTree.open(RealDisk(), str(directory), manifest, cache_bytes)
 
         def get(row: str) -> object:
             found = store.peek(row)

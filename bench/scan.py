@@ -11,7 +11,7 @@ from bench.harness import collector, filled, peers
 from bench.harness.measured import Measured, Round, rate_ratio, tell
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.env.disk import RealDisk
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.store.view import View
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
@@ -26,7 +26,7 @@ def measure(stage: Stage) -> Measured:
         filled.fill_peer(kind, stage.root / name, rows, _CACHE_BYTES)
     rounds: list[Round] = []
     for number in range(1, stage.rounds + 1):
-        view = Store.open(RealDisk(), str(directory), manifest, _CACHE_BYTES).view()
+        view = LsmTree.open(RealDisk(), str(directory), manifest, _CACHE_BYTES).view()
         with collector.as_in_a_server():
             ours = {
                 "rows_per_s": _rate(view.scan, rows),

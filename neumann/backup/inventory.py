@@ -12,7 +12,7 @@ from typing import NamedTuple
 from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log
 from neumann.backup.losses import read_losses
-from neumann.backup.policy import BackupFact, Facts, Line, SegmentFact
+from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
 from neumann.backup.repository import BACKUP, BEGUN, CONDEMNED, PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
@@ -112,7 +112,7 @@ def state_ns(backup: Backup) -> int:
     return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
 
 
-def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, Line]:
+def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineFact]:
     """All timelines, the highest one last."""
     found = {}
     for line in timelines.lines_in(catalog):
@@ -120,7 +120,7 @@ def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, Line]:
         times = [
             state_ns(b) for b in backups if b.manifest is not None and b.manifest.history == line.history
         ]
-        found[timeline] = Line(
+        found[timeline] = TimelineFact(
             timeline,
             newest.parent,
             newest.fork_index,

@@ -59,7 +59,7 @@ class Keep(NamedTuple):
         )
 
 
-class Line(NamedTuple):
+class TimelineFact(NamedTuple):
     """A timeline. Its own log begins behind `base_index`. It has the parent's entries up to `fork_index`.
 
     `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
@@ -106,7 +106,7 @@ class Facts(NamedTuple):
     """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
     nothing, or ""."""
 
-    lines: Mapping[Timeline, Line]
+    lines: Mapping[Timeline, TimelineFact]
     own: Timeline
     backups: Sequence[BackupFact]
     segments: Sequence[SegmentFact]
@@ -240,7 +240,7 @@ def _ancestry(facts: Facts, timeline: Timeline) -> dict[Timeline, int]:
     """This timeline and its ancestors, each with the last index that this line has of it."""
     found: dict[Timeline, int] = {}
     last_index = 1 << 64
-    line: Line | None = facts.lines[timeline]
+    line: TimelineFact | None = facts.lines[timeline]
     while line is not None:
         found[line.timeline] = last_index
         last_index = line.fork_index

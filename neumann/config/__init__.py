@@ -4,7 +4,7 @@
 `changes` says which changes a running node can take.
 """
 
-from neumann.config.changes import Change, Changes, changes
+from neumann.config.changes import Changes, SettingChange, changes
 from neumann.config.keys import (
     NODE_ID,
     ROLES,
@@ -37,7 +37,6 @@ __all__ = [
     "NODE_ID",
     "ROLES",
     "BackupConfig",
-    "Change",
     "Changes",
     "Config",
     "LimitsConfig",
@@ -45,6 +44,7 @@ __all__ = [
     "NodeConfig",
     "RaftConfig",
     "SecurityConfig",
+    "SettingChange",
     "SnapshotConfig",
     "StoreConfig",
     "WalConfig",

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from neumann.config.keys import Config, check, hide
 
 
-class Change(NamedTuple):
+class SettingChange(NamedTuple):
     """One key with a changed value. `key` looks like "[wal] archive_timeout"."""
 
     key: str
@@ -21,20 +21,20 @@ class Changes(NamedTuple):
     """`config` is the running configuration with the `taken` changes; the `waiting` ones need a restart."""
 
     config: Config
-    taken: tuple[Change, ...]
-    waiting: tuple[Change, ...]
+    taken: tuple[SettingChange, ...]
+    waiting: tuple[SettingChange, ...]
 
 
 def changes(running: Config, given: Config) -> Changes:
     """Compare two configurations. ConfigError if the taken keys contradict the running values of others."""
-    taken: list[Change] = []
-    waiting: list[Change] = []
+    taken: list[SettingChange] = []
+    waiting: list[SettingChange] = []
     sections: dict[str, Any] = {}
     for section, key in _keys():
         old, new = (getattr(getattr(config, section), key.name) for config in (running, given))
         if old == new:
             continue
-        change = Change(f"[{section}] {key.name}", old, new)
+        change = SettingChange(f"[{section}] {key.name}", old, new)
         if key.metadata["secret"]:
             change = change._replace(running=hide(change.running), given=hide(change.given))
         if key.metadata["reload"]:

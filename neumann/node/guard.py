@@ -17,7 +17,7 @@ from neumann.format.history import decode, encode
 from neumann.format.special import Ended
 from neumann.node import judgment, lines
 from neumann.node.formation import Formation
-from neumann.node.lines import Line, Meeting
+from neumann.node.lines import Meeting, PeerTimeline
 from neumann.node.startup import Answer
 from neumann.replica.replica import Replica
 
@@ -42,7 +42,7 @@ class LineGuard:
         self._is_asking = False
         self._formation = formation
         self._meeting: Meeting | None = None
-        self._beside: list[Line] = []
+        self._beside: list[PeerTimeline] = []
         self._callers: dict[str, Answer] = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
@@ -81,7 +81,7 @@ class LineGuard:
 
     async def _judge(self, replica: Replica, answers: Mapping[str, Answer]) -> None:
         own, state = replica.manifest.history, replica.state
-        winner: Line | None = None
+        winner: PeerTimeline | None = None
         if state.ended is None:
             self._meeting = lines.meet(own, answers, self._meeting)
             winner = lines.winner(own, state.term_gaps, self._beside)
@@ -100,7 +100,7 @@ class LineGuard:
         if state.ended is None and winner is None:
             await self._tell_higher_lines(replica, lines.led_beside(own, answers))
 
-    async def _tell_higher_lines(self, replica: Replica, others: Sequence[Line]) -> None:
+    async def _tell_higher_lines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
         """Say that this line keeps running. Their nodes may not be able to ask. A line that is about to end
         says that it has ended, and needs to hear it once more."""
         own = replica.manifest.history
@@ -119,7 +119,7 @@ class LineGuard:
         if is_stranger and history.timeline < replica.identity.timeline:
             self._callers[node_id] = Answer(node_id, history=history, leader=node_id)
 
-    async def _end(self, replica: Replica, successor: Line, why: str) -> None:
+    async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
         """Commit the last entry of this line. If that fails, the next round judges again."""
         self.is_ending, self.serves = True, False
         if lost := judgment.only_here(replica.manifest.history, replica.raft.last.index, successor.history):

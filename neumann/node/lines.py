@@ -35,7 +35,7 @@ CLOCKS_APART_NS = 1_000_000_000
 """The clocks of two nodes may differ by so much."""
 
 
-class Line(NamedTuple):
+class PeerTimeline(NamedTuple):
     """Another line that a peer serves, and which peer said so."""
 
     timeline: Timeline
@@ -47,7 +47,7 @@ class Meeting(NamedTuple):
     """A higher line and the lower one that it met. `rounds`: how often the lower one has answered. `silent`:
     how many rounds have passed since. A link that flaps thus ends no meeting."""
 
-    lower: Line
+    lower: PeerTimeline
     rounds: int = 1
     silent: int = 0
 
@@ -62,16 +62,16 @@ class Meeting(NamedTuple):
         return self.rounds > LIMIT_ROUNDS and not self.silent
 
 
-def lines_beside(own: History, answers: Mapping[str, Answer]) -> list[Line]:
+def lines_beside(own: History, answers: Mapping[str, Answer]) -> list[PeerTimeline]:
     """The other lines of this cluster that are led, and have not ended."""
     over = _ended(answers)
     return [line for line in led_beside(own, answers) if line.timeline not in over]
 
 
-def led_beside(own: History, answers: Mapping[str, Answer]) -> list[Line]:
+def led_beside(own: History, answers: Mapping[str, Answer]) -> list[PeerTimeline]:
     """The other lines of this cluster that are led, also if they say that they have ended."""
     return [
-        Line(answer.history.timeline, answer.history, answer.node_id)
+        PeerTimeline(answer.history.timeline, answer.history, answer.node_id)
         for _, answer in sorted(answers.items())
         if answer.leader
         and answer.history is not None
@@ -84,7 +84,7 @@ def _ended(answers: Mapping[str, Answer]) -> set[Timeline]:
     return {a.history.timeline for a in answers.values() if a.ended and a.history is not None}
 
 
-def winner(own: History, gaps: Sequence[TermGap], others: Iterable[Line]) -> Line | None:
+def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]) -> PeerTimeline | None:
     """The highest line that was made while this one stood still; None if this line does not give way."""
     won = [
         line

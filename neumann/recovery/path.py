@@ -53,7 +53,7 @@ from neumann.recovery.catalog import (
 )
 from neumann.recovery.contradiction import contradiction
 from neumann.recovery.targets import LATEST, Target, TargetKind
-from neumann.recovery.timelines import Line, Position, Stretch
+from neumann.recovery.timelines import Lineage, Position, Stretch
 from neumann.snapshot.publish import list_published
 from neumann.snapshot.segment_file import End, SegmentScan
 
@@ -176,7 +176,7 @@ class Survey(NamedTuple):
 
     catalog: Catalog
     check: LogCheck
-    lines: list[Line]
+    lines: list[Lineage]
     latest: History | None
     recoverable: dict[str, list[Window]]
     unreachable: list[NeumannError]

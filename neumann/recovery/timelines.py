@@ -1,8 +1,8 @@
 """Timelines and their forks: decides which timeline a recovery target means.
 
 A restore starts a new timeline, which shares its parent's entries up to the fork and numbers its own from a
-higher index. A `Line` is a timeline with its ancestors, or a list of stretches from fork to fork. A position
-is (number of the stretch, index). Indexes and times never decrease along a line.
+higher index. A `Lineage` is a timeline with its ancestors, or a list of stretches from fork to fork. A
+position is (number of the stretch, index). Indexes and times never decrease along a line.
 
 Every restore numbers its timeline above all that it can see, so the highest timeline is the newest. `line_of`
 applies one rule:
@@ -79,7 +79,7 @@ def position_of_index(line: list[Stretch], index: int) -> Position:
     )
 
 
-class Line(NamedTuple):
+class Lineage(NamedTuple):
     """A timeline with its ancestors. `ended_ns` is when it gave way to another one, None if it has not."""
 
     history: History
@@ -97,13 +97,13 @@ class Line(NamedTuple):
         return newest.time_ns if newest.parent is not None else 0
 
 
-def lines_in(catalog: Catalog) -> list[Line]:
+def lines_in(catalog: Catalog) -> list[Lineage]:
     """Every line of history that the archive knows, the highest one last.
 
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
     why the time counts first. It is never lower in a higher timeline of today.
     """
-    found = [Line(history, ended_ns(catalog, history.timeline)) for history in catalog.histories.values()]
+    found = [Lineage(history, ended_ns(catalog, history.timeline)) for history in catalog.histories.values()]
     return sorted(found, key=lambda line: (line.made_ns, line.timeline))
 
 
@@ -116,7 +116,7 @@ def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
     return None
 
 
-def line_of(catalog: Catalog, target: Target, running: str = "") -> Line:
+def line_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     """The line that the target means. WrongHistory if only a person can decide.
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
@@ -165,7 +165,7 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
     return [line.timeline for line in found]
 
 
-def left_out_since(catalog: Catalog, latest: History, line: Line) -> int | None:
+def left_out_since(catalog: Catalog, latest: History, line: Lineage) -> int | None:
     """The time from which on `latest` lacks what clients wrote on this line. None if it lacks nothing."""
     if line.history == latest:
         return None
@@ -176,7 +176,7 @@ def left_out_since(catalog: Catalog, latest: History, line: Line) -> int | None:
     return since_ns if has_writes(catalog, line.timeline, after_index=after_index) else None
 
 
-def _rivals(catalog: Catalog, lines: Iterable[Line], chosen: Line, until_ns: int) -> list[Line]:
+def _rivals(catalog: Catalog, lines: Iterable[Lineage], chosen: Lineage, until_ns: int) -> list[Lineage]:
     """The other lines that have not ended, and took writes of clients after `chosen` was made."""
     return [
         line
@@ -188,7 +188,7 @@ def _rivals(catalog: Catalog, lines: Iterable[Line], chosen: Line, until_ns: int
     ]
 
 
-def _choice(catalog: Catalog, what: str, lines: list[Line], after_ns: int, until_ns: int) -> WrongHistory:
+def _choice(catalog: Catalog, what: str, lines: list[Lineage], after_ns: int, until_ns: int) -> WrongHistory:
     """The refusal that lists these lines, with what clients wrote on each in that time."""
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}

@@ -40,7 +40,7 @@ _GROUP_S = 0.1
 """Watchers that wait longer take their turns together, at this interval. They then share one page."""
 
 
-class Change(NamedTuple):
+class PackedChange(NamedTuple):
     """One put, or one delete if `value` is None. `revision` is the index of its entry."""
 
     key: str
@@ -52,7 +52,7 @@ class Change(NamedTuple):
 class Page(NamedTuple):
     """Changes in their order, and the index up to which these are all. Many watchers may get the same one."""
 
-    changes: Sequence[Change]
+    changes: Sequence[PackedChange]
     through: int
 
 
@@ -85,7 +85,7 @@ class RecentChanges:
         self._bytes = 0
         self._frames: list[tuple[Frame, Sequence[int]]] = []
         self._last_indexes: list[int] = []
-        self._taken_apart: dict[int, dict[str, list[Change]]] = {}
+        self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
         self._remembered = 0
         self._waiting: dict[_Waiting, None] = {}
         self._looked_through = begin
@@ -213,7 +213,7 @@ class RecentChanges:
                     each.wake()
         self._looked_through = self.applied
 
-    def _changes_of(self, position: int) -> dict[str, list[Change]]:
+    def _changes_of(self, position: int) -> dict[str, list[PackedChange]]:
         """The changes in one frame, by table. The newest answers are remembered: all watchers want them."""
         frame, skipped = self._frames[position]
         found = self._taken_apart.get(frame.header.last_index)
@@ -223,7 +223,7 @@ class RecentChanges:
             found = {}
             for (row, _), version in written.all.items():
                 table, key = split_row_key(row)
-                found.setdefault(table, []).append(Change(key, *version))
+                found.setdefault(table, []).append(PackedChange(key, *version))
             self._taken_apart[frame.header.last_index] = found
             self._remembered += len(written.all)
             while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
@@ -254,7 +254,7 @@ def bytes_in_memory(header: FrameHeader) -> int:
     return header.body_bytes + _FRAME_BYTES
 
 
-def _page(found: list[Change], through: int) -> Page:
+def _page(found: list[PackedChange], through: int) -> Page:
     """As many of these changes as fit in a page, only whole entries."""
     values = filter(None, map(attrgetter("value"), found))
     if len(found) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:

@@ -33,7 +33,7 @@ from neumann.replica.watch_history import read_skipped
 from neumann.snapshot import publish
 from neumann.store import pair
 from neumann.store.manifests import check_usable, load_newest, write_manifest
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.upkeep.metrics import Metrics
 from neumann.upkeep.repair import Repair, is_of_table
 from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest, TwoSlotFile
@@ -91,7 +91,7 @@ class DurableState(NamedTuple):
     mark_file: TwoSlotFile[SyncMark]
     manifest: Manifest
     manifest_digest: bytes
-    store: Store
+    store: LsmTree
     wal: Log
     initial_state: InitialState
     last_time_ns: int
@@ -142,7 +142,7 @@ def _open_replica(
     closed_on_error.callback(wal.close)
     headers, vote = recovery.headers, log_loss.vote
     initial_state = _initial_state(vote, wal, headers, manifest)
-    store = Store.open(disk, paths.store, manifest, config.store.cache_bytes_max)
+    store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
     _finish_publishing(disk, paths, manifest, wal)
     return DurableState(
         identity,

@@ -23,7 +23,7 @@ from neumann.errors import BadInput, NeumannError
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.node.node import Node
-from neumann.replica.changes import Change
+from neumann.replica.changes import PackedChange
 from neumann.server.request import GeneralRequest
 
 _HEADERS = {
@@ -76,7 +76,7 @@ async def _write(response: web.StreamResponse, text: str) -> None:
         await response.write(text.encode(errors="backslashreplace"))
 
 
-def _parts(changes: Sequence[Change]) -> Iterator[str]:
+def _parts(changes: Sequence[PackedChange]) -> Iterator[str]:
     """The events of these changes."""
     text = ""
     for position, change in enumerate(changes, 1):
@@ -90,7 +90,7 @@ def _parts(changes: Sequence[Change]) -> Iterator[str]:
         yield text
 
 
-def _event(change: Change, has_id: bool) -> str:
+def _event(change: PackedChange, has_id: bool) -> str:
     body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
     if change.value is not None:
         body["value"] = values.to_json(change.value)

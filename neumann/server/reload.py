@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from neumann.config import Change, Changes, Config, changes
+from neumann.config import Changes, Config, SettingChange, changes
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import NeumannError, RefusedByState
 from neumann.node.node import Node
@@ -97,7 +97,9 @@ class Reload:
             for key in ("token_file", "tokens_file"):
                 path = getattr(found.config.security, key)
                 if path and path == getattr(running, key):
-                    found = found._replace(taken=(*found.taken, Change(f"[security] {key}", path, path)))
+                    found = found._replace(
+                        taken=(*found.taken, SettingChange(f"[security] {key}", path, path))
+                    )
         return found, loaded
 
     def on_sighup(self) -> None:
@@ -117,7 +119,7 @@ class Reload:
         self._lane.close()
 
 
-def _facts(change: Change) -> dict[str, object]:
+def _facts(change: SettingChange) -> dict[str, object]:
     def plain(value: object) -> object:
         return value if isinstance(value, bool | int | float | str) else dict(value)  # type: ignore[call-overload]
 

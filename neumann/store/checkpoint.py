@@ -35,7 +35,7 @@ from neumann.store import jobs as store_jobs
 from neumann.store.compaction import drops_tombstones, installs, next_manifest
 from neumann.store.manifests import kept_manifests, remove_old, unlink_naming, write_manifest
 from neumann.store.memtable import FrozenMemtable
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.store.table_reader import Table
 
 ATTEMPTS_MAX = 3
@@ -84,9 +84,9 @@ class _Merge(NamedTuple):
 
 
 class Checkpointer:
-    """One for each Store. Work that is submitted before `start` has cleaned up waits until then."""
+    """One for each LsmTree. Work that is submitted before `start` has cleaned up waits until then."""
 
-    def __init__(self, disk: Disk, jobs: Jobs, lane: Lane, store: Store, owner: Owner) -> None:
+    def __init__(self, disk: Disk, jobs: Jobs, lane: Lane, store: LsmTree, owner: Owner) -> None:
         self._disk = disk
         self._jobs = jobs
         self._lane = lane

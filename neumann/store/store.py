@@ -5,9 +5,9 @@
 The first place that has the row has its newest version; a tombstone means that the row is absent. A quarter
 of the cache room is for single rows found in tables, the rest for blocks (cache.py).
 
-Only the event loop changes a Store. It writes rows into `active`, freezes it at a snapshot marker, and adopts
-the manifest that a checkpoint made. All places are in one immutable value, which is replaced as a whole. So a
-lane's thread that has taken it can read undisturbed while the loop goes on.
+Only the event loop changes an LsmTree. It writes rows into `active`, freezes it at a snapshot marker, and
+adopts the manifest that a checkpoint made. All places are in one immutable value, which is replaced as a
+whole. So a lane's thread that has taken it can read undisturbed while the loop goes on.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class _Places(NamedTuple):
     tables: tuple[Table, ...]
 
 
-class Store:
+class LsmTree:
     """Use `open` to make one. `manifest` is the newest adopted one: the snapshot that the tables form."""
 
     def __init__(self, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> None:
@@ -50,7 +50,7 @@ class Store:
         self._places = _Places(Memtable(manifest.point), (), ())
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> Store:
+    def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> LsmTree:
         """The state of a manifest, without the log after it. Corrupt names a missing or wrong table."""
         store = cls(disk, directory, manifest, cache_bytes_max)
         store._places = store._places._replace(tables=store.open_tables(manifest))
@@ -228,4 +228,4 @@ class Store:
         return gone
 
 
-__all__ = ["COLD", "Store"]
+__all__ = ["COLD", "LsmTree"]

@@ -40,7 +40,7 @@ class Skipping(NamedTuple):
 
 
 class View:
-    """Store.view makes one. To read a snapshot that is not live, make one from its tables alone."""
+    """LsmTree.view makes one. To read a snapshot that is not live, make one from its tables alone."""
 
     def __init__(
         self,

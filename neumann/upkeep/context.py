@@ -23,7 +23,7 @@ from neumann.format.node_files import Identity
 from neumann.format.special import Special
 from neumann.machine.state import MachineState
 from neumann.raft import Raft
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.upkeep.metrics import Metrics
 from neumann.wal import Log, Synced
 
@@ -50,7 +50,7 @@ class Context(ABC):
     lanes: Lanes
     raft: Raft
     wal: Log
-    store: Store
+    store: LsmTree
     state: MachineState
     has_ended = False
     fail_on_error: AbstractContextManager[None]

@@ -14,7 +14,17 @@ from dataclasses import dataclass, field
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from neumann.backup.policy import DAY_NS, GAP_MAX_NS, BackupFact, Facts, Keep, Line, Plan, SegmentFact, plan
+from neumann.backup.policy import (
+    DAY_NS,
+    GAP_MAX_NS,
+    BackupFact,
+    Facts,
+    Keep,
+    Plan,
+    SegmentFact,
+    TimelineFact,
+    plan,
+)
 from neumann.format.ids import Timeline
 
 T0_NS = 1_700_000_000_000_000_000
@@ -35,7 +45,9 @@ class World:
     jumps: int = 0
     index: int = 0
     own: Timeline = FIRST
-    lines: dict[Timeline, Line] = field(default_factory=lambda: {FIRST: Line(FIRST, None, 0, 0, 0, False, 0)})
+    lines: dict[Timeline, TimelineFact] = field(
+        default_factory=lambda: {FIRST: TimelineFact(FIRST, None, 0, 0, 0, False, 0)}
+    )
     backups: dict[str, BackupFact] = field(default_factory=dict)
     segments: dict[str, SegmentFact] = field(default_factory=dict)
     true_ns: dict[str, int] = field(default_factory=dict)
@@ -77,7 +89,7 @@ class World:
         self.own = Timeline(self.own.counter + 1, len(self.lines))
         self.index += JUMP
         self.log_ns = max(self.log_ns, self.now_ns + self.clock_ahead_ns) + 1
-        self.lines[self.own] = Line(
+        self.lines[self.own] = TimelineFact(
             self.own, cut.timeline, cut.last_index, self.index, self.log_ns, False, self.log_ns
         )
         self.back_up(verified=False)
@@ -153,7 +165,7 @@ def period_of(backup: BackupFact, days: int) -> tuple[Timeline, int]:
     return backup.timeline, (backup.time_ns // DAY_NS + 3) // days
 
 
-def ancestry(lines: dict[Timeline, Line], timeline: Timeline) -> dict[Timeline, int]:
+def ancestry(lines: dict[Timeline, TimelineFact], timeline: Timeline) -> dict[Timeline, int]:
     """The timeline and its ancestors, each with the last index that counts."""
     found, index = {timeline: 1 << 64}, 0
     while (parent := lines[timeline].parent) is not None:

@@ -28,7 +28,7 @@ from neumann.replica import reader
 from neumann.replica.answers import FutureSink
 from neumann.replica.reader import READ_INDEX, Reader
 from neumann.runtime import real_env
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.upkeep.repair import Repair
 from tests.node.context import LoneContext
 from tests.node.nodes import Running, cluster, leads, put, until, write_rows
@@ -63,7 +63,7 @@ class Desk(LoneContext):
         self.core = self.raft = core_with(frames((1, 1)))
         self.identity = Identity(HISTORY.cluster_id, HISTORY.timeline, "n1", bytes(16))
         manifest = manifest_of()
-        self.store = Store.open(env.disk, str(directory), manifest, 0)
+        self.store = LsmTree.open(env.disk, str(directory), manifest, 0)
         self.state = MachineState.from_manifest(manifest)
         self.reader = Reader(self, Repair(env, self.paths, self.metrics, ()))
 

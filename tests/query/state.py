@@ -11,7 +11,7 @@ from neumann.format.command import pack_value, row_key
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.query.statement import Params, QueryResult, run
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.store.table_writer import write_table
 from neumann.store.view import View
 from tests.store.rows import Rows, in_order, manifest_of
@@ -47,7 +47,7 @@ class State:
                 places[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = old[0]
         disk = RealDisk()
         refs = [ref for rows in places[:2] if (ref := write_table(disk, str(directory), in_order(rows), 256))]
-        store = Store.open(disk, str(directory), manifest_of(*refs[::-1], index=1), 1 << 20)
+        store = LsmTree.open(disk, str(directory), manifest_of(*refs[::-1], index=1), 1 << 20)
         store.active.rows.update(places[2])
         store.freeze(LogPoint(2, 1, 2), 0)
         store.active.rows.update(places[3])

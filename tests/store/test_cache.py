@@ -9,7 +9,7 @@ from neumann.env.disk import RealDisk
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.store.cache import RowCache
-from neumann.store.store import COLD, Store
+from neumann.store.store import COLD, LsmTree
 from neumann.store.table_writer import write_table
 from tests.store.rows import Rows, in_order, manifest_of
 
@@ -21,7 +21,7 @@ def version(number: int, size: int = 100) -> Version:
     return b"v" * size, number, number
 
 
-def flush(directory: Path, store: Store, index: int, rows: Rows) -> None:
+def flush(directory: Path, store: LsmTree, index: int, rows: Rows) -> None:
     """Write rows, and flush them into a table."""
     store.active.rows.update(rows)
     frozen = store.freeze(LogPoint(index, 1, index), index)
@@ -51,7 +51,7 @@ def test_a_row_larger_than_the_cache_is_not_kept() -> None:
 
 
 def test_a_kept_row_is_answered_on_the_loop(tmp_path: Path) -> None:
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
     assert store.peek(ROW) is COLD
     assert store.get(ROW) == version(1)
@@ -61,7 +61,7 @@ def test_a_kept_row_is_answered_on_the_loop(tmp_path: Path) -> None:
 
 def test_a_newer_table_s_rows_are_forgotten(tmp_path: Path) -> None:
     """A row that was cached before it was written again would reappear when its memtable is dropped."""
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
     assert store.get(ROW) == version(1) and store.get(OTHER) == version(2)
     flush(tmp_path, store, 9, {ROW: version(7)})
@@ -84,7 +84,7 @@ def test_a_row_read_from_older_tables_is_not_cached() -> None:
 
 def test_a_memtable_that_nobody_read_empties_the_cache(tmp_path: Path) -> None:
     """Nobody knows which rows it changed, and an old one must not come back when it is dropped."""
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
     assert store.get(ROW) == version(1) and store.get(OTHER) == version(2)
     store.freeze(LogPoint(7, 1, 7), 7)
@@ -97,7 +97,7 @@ def test_a_memtable_that_nobody_read_empties_the_cache(tmp_path: Path) -> None:
 
 def test_random_reads_and_writes_against_a_dictionary(tmp_path: Path) -> None:
     rng = random.Random(5)
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 40_000)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 40_000)
     model: Rows = {}
     for index in range(1, 40):
         rows: Rows = {f"t\0{rng.randrange(200):03d}": version(index, rng.randrange(50)) for _ in range(20)}

@@ -29,7 +29,7 @@ from neumann.machine.apply import apply_data
 from neumann.machine.state import MachineState, apply_special
 from neumann.store.checkpoint import Checkpointer
 from neumann.store.manifests import load_newest
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from tests.sim.disk import SimCrash, SimDisk
 from tests.sim.doors import Pace, SimJobs, SimLane
 from tests.sim.loop import Process, ProcessDied, SimLoop
@@ -43,7 +43,7 @@ SLOW = Pace(slowness=60)
 T = TypeVar("T")
 
 
-def apply_frame(state: MachineState, store: Store, frame: Frame) -> None:
+def apply_frame(state: MachineState, store: LsmTree, frame: Frame) -> None:
     """What a node does with a committed frame."""
     header = frame.header
     if header.kind is Kind.DATA:
@@ -84,7 +84,7 @@ class Node:
         manifest = load_newest(disk, STORE) or manifest_of()
         self.rng = rng
         self.state = MachineState.from_manifest(manifest)
-        self.store = Store.open(disk, STORE, manifest, 1 << 16)
+        self.store = LsmTree.open(disk, STORE, manifest, 1 << 16)
         self.made: dict[int, bytes] = {}
         self.failures: list[Exception] = []
         self.wait_s = 0.0

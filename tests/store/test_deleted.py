@@ -11,7 +11,7 @@ from neumann.format.ids import LogPoint
 from neumann.format.special import Marker
 from neumann.machine.state import MachineState
 from neumann.store import compaction, jobs, view
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_table
 from tests.store.rows import in_order, live, manifest_of
@@ -24,7 +24,7 @@ class Modeled:
 
     def __init__(self, directory, level):
         self.directory = str(directory)
-        self.store = Store.open(DISK, self.directory, manifest_of()._replace(feature_level=level), 1 << 20)
+        self.store = LsmTree.open(DISK, self.directory, manifest_of()._replace(feature_level=level), 1 << 20)
         self.model = {}
         self.frozen = []
         self.index = 0

@@ -23,7 +23,7 @@ from neumann.machine.state import MachineState, apply_special
 from neumann.store.checkpoint import Checkpointer
 from neumann.store.compaction import FAN
 from neumann.store.manifests import load_newest
-from neumann.store.store import Store
+from neumann.store.store import LsmTree
 from tests.store.log import Log, some_command
 from tests.store.rows import HISTORY, manifest_of
 
@@ -57,7 +57,7 @@ class Owner:
 async def checkpoints(directory: Path) -> None:
     """Make enough markers for a merge while a lane reads; then read everything from the disk again."""
     rng, disk, log = random.Random(1), RealDisk(), Log(HISTORY.base)
-    store = Store.open(disk, str(directory), manifest_of(), 1 << 20)
+    store = LsmTree.open(disk, str(directory), manifest_of(), 1 << 20)
     state = MachineState.from_manifest(store.manifest)
     owner = Owner()
     made, failures = owner.made, owner.failures
@@ -95,7 +95,7 @@ async def checkpoints(directory: Path) -> None:
     lane.close()
     read_lane.close()
     assert load_newest(disk, str(directory)) == made[-1]
-    reopened = Store.open(disk, str(directory), made[-1], 0)
+    reopened = LsmTree.open(disk, str(directory), made[-1], 0)
     assert reopened.view().scan() == expected
     for table in reopened.tables:
         table.verify()

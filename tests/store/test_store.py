@@ -13,7 +13,7 @@ from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.store.memtable import FrozenMemtable
-from neumann.store.store import COLD, Store
+from neumann.store.store import COLD, LsmTree
 from neumann.store.table_writer import write_table
 from neumann.store.view import View
 from tests.store.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
@@ -21,14 +21,14 @@ from tests.store.rows import HISTORY, Rows, in_order, live, manifest_of, some_ro
 DISK = RealDisk()
 
 
-def flushed(directory: str, store: Store, frozen: FrozenMemtable) -> None:
+def flushed(directory: str, store: LsmTree, frozen: FrozenMemtable) -> None:
     """What a checkpoint does to a store, without the merge."""
     ref = write_table(DISK, directory, in_order(frozen.rows), 256)
     tables = (ref, *store.manifest.tables) if ref else store.manifest.tables
     store.adopt(manifest_of(*tables)._replace(point=frozen.point))
 
 
-def check_reads(store: Store, view: View, model: Rows, rng: random.Random) -> None:
+def check_reads(store: LsmTree, view: View, model: Rows, rng: random.Random) -> None:
     for row in rng.choices([*model, "t\0none", "a", "zz"], k=20):
         expected = model.get(row)
         assert store.peek(row) in (expected, COLD)
@@ -50,7 +50,7 @@ def check_reads(store: Store, view: View, model: Rows, rng: random.Random) -> No
 @pytest.mark.parametrize("seed", range(6))
 def test_reads_against_a_dictionary(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     model: Rows = {}
     waiting: list[FrozenMemtable] = []
     held: list[tuple[View, Rows]] = []
@@ -79,7 +79,7 @@ def test_reads_against_a_dictionary(tmp_path: Path, seed: int) -> None:
 def test_the_content_digest_does_not_depend_on_files(tmp_path: Path) -> None:
     rng = random.Random(7)
     model: Rows = {}
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 0)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 0)
     for index in range(1, 6):
         rows = some_rows(rng, 30, 100 * index)
         model.update(rows)
@@ -106,7 +106,7 @@ def test_a_missing_table_is_named(tmp_path: Path) -> None:
     assert ref is not None
     (tmp_path / names.table_name(ref.digest)).unlink()
     with pytest.raises(Corrupt, match=f"{ref.name}.* is missing"):
-        Store.open(DISK, str(tmp_path), manifest_of(ref, index=5), 0)
+        LsmTree.open(DISK, str(tmp_path), manifest_of(ref, index=5), 0)
 
 
 def test_collect_leaves_what_somebody_needs(tmp_path: Path) -> None:
@@ -116,12 +116,12 @@ def test_collect_leaves_what_somebody_needs(tmp_path: Path) -> None:
         assert ref is not None
         refs.append(ref)
     (tmp_path / "other").touch()
-    store = Store.open(DISK, str(tmp_path), manifest_of(refs[0], index=5), 0)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(refs[0], index=5), 0)
     assert store.collect({refs[1].digest}) == [names.table_name(refs[2].digest)]
     left = {path.name for path in tmp_path.iterdir()}
     assert left == {names.table_name(refs[0].digest), names.table_name(refs[1].digest), "other"}
 
 
 def test_a_new_store_begins_after_its_manifest(tmp_path: Path) -> None:
-    store = Store.open(DISK, str(tmp_path), manifest_of(), 0)
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 0)
     assert store.active.first == HISTORY.base and store.backlog == 0 and store.tables == ()
