@@ -119,7 +119,7 @@ class S3Backend(Backend):
         if directories := {name for name, entry in found.items() if entry is DIRECTORY}:
             # A versioned bucket may still list a prefix whose objects are all deleted.
             below = self._request("list_objects_v2", key, Prefix=prefix)
-            if not below.get("IsTruncated"):
+            if not below.get("IsTruncated") and not below.get("CommonPrefixes"):  # it shows every object
                 directories -= {
                     one["Key"][len(prefix) :].partition("/")[0] for one in below.get("Contents", ())
                 }
