@@ -141,3 +141,22 @@ def test_downloads_beyond_the_memory_limit(spills: bool, tmp_path: Path, monkeyp
         spool.put(name, data)
     kept = {name: spool.get(name) for name in files if name in spool}
     assert kept == (files if spills else {"4": files["4"]}) and not list(tmp_path.iterdir())
+
+
+def test_encryption_adds_only_a_few_requests(original: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("sealed").mkdir()
+    key = ("--encryption-key-file", "key")
+    for words in (
+        ("key-create", "key"),
+        ("backup-copy", "sealed", "--repo", shutil.copytree(original, "plain"), "--target-key-file", "key"),
+        ("expire", "--confirm", "--repo", "sealed", *key),  # it writes the cache of a copy
+    ):
+        assert run_admin(words, {}, monkeypatch).code == 0
+    with serving(tmp_path / "sealed") as bucket:
+        for name in ("latest", "search", "list"):
+            bucket.reset()
+            assert (
+                run_admin([*COMMANDS[name], "--repo", LOCATION, *key], bucket.environ, monkeypatch).code == 0
+            )
+            assert bucket.requests <= RECENT + OVERHEAD, name
