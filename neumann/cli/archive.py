@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import time
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
@@ -131,7 +132,7 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
 @click.option("--table", metavar="T", help="Only rows of this table.")
 @click.option("--key", metavar="K", help="Only rows with this key.")
 @click.option("--op", type=click.Choice(sorted(search_engine.OPERATIONS)), help="Only this operation.")
-@click.option("--from", "since", metavar="TIME", help="Only from this time on.")
+@click.option("--from", "since", metavar="TIME", help='Only from this time on, such as "1 hour ago".')
 @click.option("--to", "until", metavar="TIME", help="Only up to this time.")
 @click.option(
     "--limit", type=click.IntRange(1), default=100, metavar="N", help="At most so many entries. Default: 100."
@@ -151,7 +152,7 @@ def wal_search(
     wal-replay --until-index N --exclusive restores the state before entry N. Exits 4 or 5 if a part of the
     log could not be read.
     """
-    times = [parse_time(text) if text else 0 for text in (since, until)]
+    times = [parse_time(text, time.time_ns()) if text else 0 for text in (since, until)]
     wrong: list[NeumannError] = []
     with places() as files:
         catalog = _catalog(call, files, archive, find_source(call, files, archive).wal_directory)

@@ -86,16 +86,16 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that names one moment; latest does not")
         return LATEST
-    if now_ns and (ago := _AGO.fullmatch(until.strip())) is not None:
-        time_ns = max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
-        text = f"{time_text(time_ns)} ({until})"
-        return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive)
-    return Target(TargetKind.TIME, until, time_ns=parse_time(until), exclusive=exclusive)
+    time_ns = parse_time(until, now_ns)
+    text = f"{time_text(time_ns)} ({until})" if _AGO.fullmatch(until.strip()) else until
+    return Target(TargetKind.TIME, text, time_ns=time_ns, exclusive=exclusive)
 
 
-def parse_time(text: str) -> int:
-    """Nanoseconds since 1970 in UTC, from any spelling that names its zone. BadInput shows what to type."""
+def parse_time(text: str, now_ns: int = 0) -> int:
+    """Nanoseconds since 1970 in UTC, from a time with its zone or, given `now_ns`, like "10 minutes ago"."""
     text = text.strip()
+    if now_ns and (ago := _AGO.fullmatch(text)) is not None:
+        return max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
     if (epoch := _EPOCH.fullmatch(text)) is not None:
         return int(epoch[1]) * NS_PER_S + _fraction_ns(epoch[2])
     if _MAIL.fullmatch(text):
