@@ -8,7 +8,7 @@ all:
   vars:
     # Made by `python -m build --wheel`. A path on this machine; a relative one begins at the directory of site.yml.
     neumann_wheel: ../../dist/neumann-0.3.0-py3-none-any.whl
-    # Where the cluster keeps its log and its backups; ../README.md lists what the nodes need for each kind of place.
+    # The backup repository; see docs/guides/repositories.md.
     neumann_protect: /mnt/backup
     # For Prometheus use an address that it can reach; others can reach it too (../prometheus/scrape.yml).
     neumann_admin_listen: 127.0.0.1:9090

@@ -40,7 +40,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
             `systemctl status neumann` there: the last line says why it ended, and what to do. 5 is damage, or a
-            replica that differs from the others. Runbook: "Damaged files". A node that lost its
+            replica that differs from the others. Runbook: "Corrupt files". A node that lost its
             disk is started with an empty one. Runbook: "One disk is lost".
       - alert: NeumannVotersMissing
         expr: max(neumann_members{role="voter"}) < 3
@@ -50,7 +50,7 @@ groups:
           summary: "The cluster has {{ $value }} voters, not 3"
           description: >-
             `neumann-admin member-list`; add the one that is missing, or promote a learner. Runbook:
-            "Members".
+            "One disk is lost".
       - alert: NeumannPeerBehind
         expr: max by (peer) (neumann_peer_lag_entries) > 100000
         for: 10m
@@ -59,7 +59,7 @@ groups:
           summary: "{{ $labels.peer }} lacks {{ $value }} entries"
           description: >-
             Its disk or its network is slower than the writes. Until it has caught up it is no help if another
-            is lost. Runbook: "Members".
+            is lost. Runbook: "One disk is lost".
       - alert: NeumannWritesPaused
         expr: max(neumann_writes_paused) > 0
         for: 15m
@@ -78,7 +78,7 @@ groups:
           summary: "The certificate of {{ $labels.instance }}, or an authority above it, expires within 30 days"
           description: >-
             Then no node and no client connects to it. `neumann-admin cert-create` makes new ones; copy them, and
-            `neumann-admin reload`. docs/guides/security.md has the steps. Runbook: "Set-up".
+            `neumann-admin reload`. docs/guides/security.md has the steps. Runbook: "What happened".
 
       # --- backups -------------------------------------------------------------------------------
       - alert: NeumannArchiveBehind
@@ -146,7 +146,7 @@ groups:
           summary: "The clock of {{ $labels.peer }} is {{ $value | humanizeDuration }} off"
           description: >-
             A recovery to a time is as sharp as the leader's clock was: mend its time service. Runbook:
-            "Go back to a moment".
+            "Restore to a point in time".
 
       # --- damage --------------------------------------------------------------------------------
       # `increase` misses the first count of a label, because the series begins with it. Hence the second half.
@@ -161,7 +161,7 @@ groups:
           summary: "{{ $labels.instance }}: a damaged {{ $labels.kind }} that no peer could mend"
           description: >-
             Reads of it are refused. `neumann-admin verify-checksums` there names the file; when the others
-            have it, `neumann-admin rejoin`. Runbook: "Damaged files".
+            have it, `neumann-admin rejoin`. Runbook: "Corrupt files".
       - alert: NeumannDamageMended
         expr: >-
           increase(neumann_corruption_total{outcome!="unrepaired"}[1h]) > 0
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a damaged {{ $labels.kind }}, {{ $labels.outcome }}"
           description: >-
-            Nothing is lost, and this disk damages files: replace it. Runbook: "Damaged files",
+            Nothing is lost, and this disk damages files: replace it. Runbook: "Corrupt files",
             "One disk is lost".
       - alert: NeumannVotingFloor
         expr: neumann_voting_floor > 0
@@ -182,7 +182,7 @@ groups:
           summary: "{{ $labels.instance }} does not vote: its log lost what was durable"
           description: >-
             The leader supplies it again, and has not done so yet: start the other nodes. Runbook:
-            "Damaged files".
+            "Corrupt files".
       - alert: NeumannScrubOld
         expr: time() - neumann_scrub_last_success_timestamp_seconds > 24 * 3600
         for: 1d
@@ -191,7 +191,7 @@ groups:
           summary: "{{ $labels.instance }} has not read all its files for more than a day"
           description: >-
             It does so every hour, no faster than `[store] scrub_bytes_per_s`: is that enough, and not 0?
-            Runbook: "Damaged files".
+            Runbook: "Corrupt files".
       - alert: NeumannTimelineConflict
         expr: max(neumann_timeline_conflict) > 0
         for: 5m

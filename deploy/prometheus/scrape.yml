@@ -1,6 +1,6 @@
 # For `scrape_configs:` in prometheus.yml, or for a file of `scrape_config_files:`.
 #
-# The nodes of docs/runbook.md listen for HTTP on loopback only. For requests from another machine a node needs:
+# By default, nodes listen for HTTP on loopback only. For requests from another machine a node needs:
 #   [node]
 #   admin_listen = "0.0.0.0:9090"
 #   [security]

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 _ASK_TIMEOUT_S = 1.0
 _DAMAGED_THERE = (
     "to mend it from another node: neumann-admin verify-checksums --admin URL, with the URL of {leader}; "
-    "if no node has a good copy: docs/runbook.md, Go back to a moment, with --until latest"
+    "if no node has a good copy: docs/runbook.md, Restore to a point in time, with --until latest"
 )
 _LAST_HEARD_S = 1.25  # a leader counts a member as up for a second after its last message
 _ANNOUNCE_TIMEOUT_S = 10.0

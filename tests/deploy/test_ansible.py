@@ -41,9 +41,13 @@ def test_each_node_gets_a_configuration_that_a_start_takes(node: str) -> None:
     assert found.node.advertise == found.node.peers[node]
 
 
-def test_it_is_the_configuration_of_the_runbook() -> None:
-    [printed] = [block.text for block in blocks(DOCS / "runbook.md") if block.language == "toml"]
-    assert tomllib.loads(rendered("n1")) == tomllib.loads(printed)
+def test_it_is_the_configuration_of_the_guide_without_tls_and_encryption() -> None:
+    [printed] = [block.text for block in blocks(DOCS / "guides/deploy.md") if block.language == "toml"]
+    assert tomllib.loads(rendered("n1", neumann_admin_listen="10.0.0.1:9090")) == {
+        "node": tomllib.loads(printed)["node"],
+        "backup": {"protect": "/mnt/backup"},
+        "security": {"insecure": True},
+    }
 
 
 def test_with_a_token_it_may_be_asked_from_elsewhere() -> None:

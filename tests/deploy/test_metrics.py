@@ -94,13 +94,13 @@ def test_every_label_is_one_of_its_metric() -> None:
         assert shown <= left, f"{where}: {text!r} names a label that {expr} has not"
 
 
-def test_what_the_runbook_says_to_alert_on_is_alerted_on() -> None:
-    strategy = " ".join(RUNBOOK.partition("\nAlert if")[2].partition("\n## ")[0].split())
-    told = re.findall(r"`([^`]* [<>] [^`]*)`", strategy)
-    assert len(told) == 3
-    ours = {alert["expr"] for alert in alerts()}
-    assert set(told) <= ours
-    assert "or no such number" in strategy and "absent(neumann_archive_lag_seconds)" in ours
+def test_archive_lag_a_broken_archive_and_a_missing_voter_are_alerted_on() -> None:
+    assert {alert["expr"] for alert in alerts()} >= {
+        "max(neumann_archive_lag_seconds) > 120",
+        "absent(neumann_archive_lag_seconds)",
+        "max(neumann_archive_broken) > 0",
+        'max(neumann_members{role="voter"}) < 3',
+    }
 
 
 @pytest.mark.parametrize("alert", alerts(), ids=lambda alert: str(alert["alert"]))

@@ -32,7 +32,7 @@ from tests.deploy import DEPLOY
 from tests.procedures.pages import DOCS, blocks
 from tests.procedures.site import dialogue
 
-RUNBOOK = DOCS / "runbook.md"
+BACKUP_GUIDE = DOCS / "guides/backup-and-restore.md"
 UNITS = sorted(path.name for path in (DEPLOY / "systemd").iterdir())
 HOME = "/opt/neumann/bin/"
 
@@ -53,9 +53,9 @@ def codes_of(*classes: type[NeumannError]) -> set[str]:
     return {str(cls.exit_code) for cls in classes}
 
 
-def test_the_node_is_started_as_the_runbook_says() -> None:
+def test_the_node_is_started_as_the_guide_says() -> None:
     [command] = keys_of("neumann.service")["ExecStart"]
-    assert f"starts `{command.removeprefix('/opt/neumann/bin/')}`" in RUNBOOK.read_text()
+    assert f"starts `{command.removeprefix('/opt/neumann/bin/')}`" in (DOCS / "guides/deploy.md").read_text()
     program, *flags = shlex.split(command)
     assert program == HOME + "neumann"
     arguments = server.parser().parse_args(flags)
@@ -88,7 +88,7 @@ def test_what_the_node_writes_to_is_writable_for_it() -> None:
     keys = keys_of("neumann.service")
     assert keys["StateDirectory"] == [os.path.basename(NodeConfig().data_dir)]
     assert keys["WorkingDirectory"] == [NodeConfig().data_dir]
-    [config] = [block.text for block in blocks(RUNBOOK) if block.language == "toml"]
+    [config] = [block.text for block in blocks(BACKUP_GUIDE) if block.language == "toml"]
     place = tomllib.loads(config)["backup"]["protect"]
     assert any(place.startswith(path.lstrip("-")) for path in keys["ReadWritePaths"])
 
@@ -99,14 +99,13 @@ def test_programs_are_found(unit: str) -> None:
     assert [value for value in keys_of(unit)["Environment"] if value.startswith(f"PATH={HOME.rstrip('/')}:")]
 
 
-def test_what_is_periodic_is_in_the_runbook() -> None:
+def test_what_is_periodic_is_in_the_guide() -> None:
     """There the same lines are typed."""
     assert {path.name for path in (DEPLOY / "periodic").iterdir()} == PERIODIC
-    section = "What you do by hand"
     typed = {
         command.command
-        for block in blocks(RUNBOOK)
-        if block.section == section and block.language == "console"
+        for block in blocks(BACKUP_GUIDE)
+        if block.language == "console"
         for command in dialogue(block)
         if command.machines == ("backup",)
     }
@@ -114,7 +113,7 @@ def test_what_is_periodic_is_in_the_runbook() -> None:
         path = DEPLOY / "periodic" / name
         head, _, body = path.read_text().partition("\n\nset -euo pipefail\n")
         assert body and set(body.splitlines(keepends=True)) <= typed
-        assert head.startswith("#!/bin/bash\n") and f'"{section}"' in head
+        assert head.startswith("#!/bin/bash\n") and BACKUP_GUIDE.name in head
         assert os.access(path, os.X_OK)
 
 

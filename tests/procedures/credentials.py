@@ -1,4 +1,4 @@
-"""Certificates and tokens for a closed cluster, made by `neumann-admin` as docs/runbook.md says.
+"""Certificates and tokens for a closed cluster, made by `neumann-admin` as docs/guides/deploy.md says.
 
 `CLOSED=1` before `scripts/drill` or `scripts/test tests/procedures` runs each cluster with `tls = "require"`.
 """

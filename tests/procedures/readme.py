@@ -1,4 +1,4 @@
-"""The commands in README.md and docs/start.md, for the tests and scripts that execute them as printed.
+"""The commands in README.md and deploy.md, for the tests and scripts that execute them as printed.
 
     python -m tests.procedures.readme --print SECTION    its sh block
     python -m tests.procedures.readme --check SECTION    runs its console block: what is printed must come out
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from tests.procedures.cluster import run
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = (ROOT / "README.md", ROOT / "docs" / "start.md")
+PAGES = (ROOT / "README.md", ROOT / "docs/guides/deploy.md")
 
 
 class Block(NamedTuple):

@@ -1,12 +1,10 @@
-"""The machines of docs/runbook.md and docs/guides/standard-tools.md, and an operator who types what these
-pages print.
+"""Simulates the machines of a manual page, and runs the page's commands on them.
 
-A machine of a page is a directory here, `<root>/<machine>/`, with the layout of a machine. `Site.adapted`
-moves every absolute path of a command into it. `systemctl` starts and stops the machine's process. bash runs
-everything else unchanged.
+Each machine is a directory, `<root>/<machine>/`. `Site.adapted` moves every absolute path of a command into
+it. `systemctl` starts and stops the machine's process. bash runs everything else unchanged.
 
-A console block has lines such as `n1 n2$ command`, each followed by what it prints. `...` stands for any
-text, and a word with a digit for any other word. Where a page shows a program's error, the command must fail.
+A console block has lines such as `n1 n2$ command`, each followed by its output. `...` matches any text, and
+a word with a digit matches any word. Where the output is an error message, the command must fail.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from tests.procedures.pages import Block, blocks
 NODES, NEW_NODES, BACKUP = ("n1", "n2", "n3"), ("m1", "m2", "m3"), "backup"
 _ABSOLUTE = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")  # a path from the root, and not the rest of one
 _PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
-_SYSTEMCTL = re.compile(r"systemctl (start|stop) neumann")
+_SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
 _READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
 _FAILS = re.compile(r"DOWN |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
 _UNITS = {"B", "KB", "MB", "GB", "s"}
@@ -72,7 +70,7 @@ def _line_pattern(line: str) -> str:
 
 
 class Site:
-    """The machines of a page. `page` has the configuration in its only toml block."""
+    """The machines of a page. Every node is configured with `sections`."""
 
     def __init__(self, root: Path, page: Path, sections: Sections) -> None:
         self.root, self.page = root, page
@@ -88,7 +86,7 @@ class Site:
         self.fourth = Member("n4", root)
         peers = {member.id: member.address for member in (*self.cluster.members, self.fourth)}
         self.fourth.write_config(peers, own)
-        for machine in (*NODES, *NEW_NODES, "n4", BACKUP):
+        for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
             (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
         (root / "offsite").mkdir()
         (root / "bin").mkdir()
@@ -140,12 +138,11 @@ class Site:
             text = text.replace(printed, own)
         return text
 
-    def section(self, name: str) -> str:
-        """Type the console blocks of a section. Returns all that they printed."""
-        found = [
-            block for block in blocks(self.page) if block.section == name and block.language == "console"
-        ]
-        assert found, f"{self.page.name} has no commands in {name!r}"
+    def section(self, name: str, page: Path | None = None) -> str:
+        """Run the console blocks of a section of the site's page, or of another. Returns their output."""
+        page = page or self.page
+        found = [block for block in blocks(page) if block.section == name and block.language == "console"]
+        assert found, f"{page.name} has no commands in {name!r}"
         return "".join(self.type(typed, block.line) for block in found for typed in dialogue(block))
 
     def type(self, typed: Typed, line: int) -> str:
@@ -163,7 +160,7 @@ class Site:
             if fails or "neumann-admin" in command:  # others print their progress there
                 command = f"exec 2>&1\n{command}"
             ended = run(["bash", "-o", "pipefail", "-c", command], environ)
-            where = f"{self.page.name}, block at line {line}, {machine}$ {typed.command}"
+            where = f"block at line {line}, {machine}$ {typed.command}"
             has_failed = ended.code not in (0, _READER_ENDED)
             assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}"
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
@@ -177,10 +174,10 @@ class Site:
         """As systemd does it. The unit has --bootstrap."""
         member = self.member(machine)
         assert member is not None
-        if verb == "start":
-            member.start("--bootstrap")
-        elif member.is_running():
+        if verb != "start" and member.is_running():
             member.stop()
+        if verb != "stop":
+            member.start("--bootstrap")
 
     def put(self, key: str, value: object) -> None:
         self.cluster["n1"].must_request("PUT", f"/kv/cities/{key}", value)

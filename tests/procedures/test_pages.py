@@ -8,10 +8,12 @@ EXECUTED = {
     "backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "http.md": {"console", "sh"},  # test_http_page.py
     "standard-tools.md": {"console", "toml"},  # test_procedures_page.py
-    "runbook.md": {"console", "toml"},  # test_runbook_page.py
+    "runbook.md": {"console"},  # test_runbook_page.py
     "performance.md": {"sh"},  # tests/bench/test_page.py
     "python.md": {"python"},  # test_python.py
-    "start.md": {"console", "sh", "toml"},  # test_readme.py
+    "start.md": {"console", "toml"},  # test_tutorial.py
+    "deploy.md": {"console", "sh", "toml"},  # test_deploy_page.py, test_runbook_page.py, scripts/compose-test
+    "upgrade.md": {"console"},  # test_runbook_page.py
 }
 
 

@@ -1,4 +1,4 @@
-"""docs/guides/standard-tools.md, typed: lines that work do, and those that can't say what the page says.
+"""Runs docs/guides/standard-tools.md, and the original lines that its last table says to change.
 
 ssh, scp and aws are the real ones, with an sshd and an S3 server on loopback.
 """
@@ -16,12 +16,63 @@ from pathlib import Path
 import pytest
 
 from tests import distant, tools
-from tests.procedures.pages import DOCS, blocks
-from tests.procedures.site import NODES, Site, Typed
+from tests.procedures.pages import DOCS, Block, blocks
+from tests.procedures.site import NODES, Site, Typed, dialogue
 
 PAGE = DOCS / "guides/standard-tools.md"
-TARBALL = "neumann-backup-*.tar.gz"
 _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
+
+# The original lines, in the format of a console block. Those that show an error must fail.
+SNAPSHOT = """\
+n1$ curl -X POST http://leader:9090/admin/snapshot
+{"id": "21-1", ...}
+n1$ watch 'curl -s http://leader:9090/metrics | grep snapshot'
+...
+n1$ rsync -av /var/lib/neumann/raft/snapshots/ backup:/backups/neumann/snapshots/
+...
+n1$ neumann-admin cluster-info > backup:/backups/neumann/metadata.json
+bash: ...No such file or directory
+"""
+CHECKS = """\
+n1$ tar -tzf neumann-backup-*.tar.gz | head
+...
+n1$ neumann-admin query "SELECT COUNT(*) FROM ..."
+neumann-admin: ...
+n1$ find /var/lib/neumann/raft/snapshots -mtime +7 -delete
+n1$ aws s3 rm s3://backups/neumann/wal/ --recursive --exclude "*.wal" --older-than 30d
+Unknown options: --older-than,30d
+"""
+POINT_IN_TIME = """\
+n1$ ansible all -m systemd -a "name=neumann state=stopped"
+n1$ ansible all -m shell -a "rm -rf /var/lib/neumann/raft/*"
+n1$ scp backup:/backups/neumann/snapshots/latest/* node1:/var/lib/neumann/raft/snapshots/
+scp: ...
+n1$ mkdir -p /var/lib/neumann/raft/snapshots
+n1$ scp backup:/backups/neumann/snapshots/latest/* node1:/var/lib/neumann/raft/snapshots/
+n1$ neumann-admin wal-replay --wal-dir backup:/backups/neumann/wal/ --until "2024-01-15T10:30:00Z"
+...
+n1$ ssh node1 systemctl start neumann
+n1$ ansible "node2,node3" -m systemd -a "name=neumann state=started"
+"""
+FULL_RESTORE = """\
+n1$ tar -xzf /mnt/backup/neumann-backup-*.tar.gz -C /tmp/restore/
+tar: ...
+n1$ mkdir /tmp/restore && tar -xzf /mnt/backup/neumann-backup-*.tar.gz -C /tmp/restore/
+n1$ rsync -av /tmp/restore/raft/ /var/lib/neumann/raft/
+...
+rsync: ...
+"""
+NEW_SITE = """\
+m2$ aws s3 cp s3://backups/neumann/latest.tar.gz /tmp/
+...
+m2$ tar -xzf /tmp/latest.tar.gz -C /var/lib/neumann/
+m2$ neumann-admin init-cluster --bootstrap
+neumann-admin: ... /var/lib/neumann/var/lib/neumann...
+m2$ mv /var/lib/neumann/var/lib/neumann/* /var/lib/neumann/
+m2$ rm -r /var/lib/neumann/var /var/lib/neumann/etc
+m2$ neumann-admin init-cluster --bootstrap
+adopted ...
+"""
 
 
 class ByHand(Site):
@@ -32,10 +83,14 @@ class ByHand(Site):
             names = NODES if match[1] == "all" else match[1].replace("node", "n").split(",")
             verb = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(match[3])
             command = f"systemctl {verb} neumann" if match[2] == "systemd" else match[3]
-            return super().type(Typed(tuple(names), f"{command}\n", ""), line)
-        if match := re.fullmatch(r"ssh node(\d) (systemctl .*)\n", typed.command):
+            return super().type(Typed(tuple(names), f"{command}\n", typed.printed), line)
+        if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
             return super().type(Typed((f"n{match[1]}",), match[2], ""), line)
         return super().type(typed, line)
+
+    def run(self, text: str) -> None:
+        for typed in dialogue(Block("", "console", text, 0)):
+            self.type(typed, 0)
 
 
 @pytest.fixture
@@ -57,7 +112,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
         made.program("watch", 'exec sh -c "$1"')  # once
         # An archive of a machine's directory has its paths as on that machine.
         made.environ = {"TAR_OPTIONS": f"--transform=s,^{str(tmp_path)[1:]}/n1/,,"}
-        made.replaced = {"sleep 10": "true"}
+        made.replaced = {"$(date +%Y%m%d)": "20240115"}
         try:
             yield made
         finally:
@@ -70,13 +125,13 @@ def test_the_page(site: ByHand) -> None:
     site.cluster.wait_voters(3)
     for number in range(20):
         site.put(f"k{number:02}", number)
-    site.section("Snapshot while clients write")
-    site.section("Full backup in one file")
+    site.run(SNAPSHOT)
+    site.section("Copy a snapshot")
+    site.section("Create a full backup")
     backed_up = site.rows(site.cluster)
-    [tarball] = (site.root / "n1/tmp").glob(TARBALL)
-    tarball.rename(site.repository / tarball.name)
     site.put("later", 1)
-    site.section("Check")
+    site.section("Check the data")
+    site.run(CHECKS)
     site.section("Delete old backups")
 
     wanted = site.rows(site.cluster)
@@ -84,18 +139,23 @@ def test_the_page(site: ByHand) -> None:
     site.replaced["2024-01-15T10:30:00Z"] = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(0.01)
     site.put("accident", 1)
+    site.section("Restore to a point in time")
+    site.cluster.wait_voters(3)
+    assert site.rows(site.cluster) == wanted
+    site.put("accident", 2)
     site.cluster["n1"].must_admin("archive-flush")
-    site.section("Go back to a moment by hand")
+    site.run(POINT_IN_TIME)
     site.cluster.wait_voters(3)
     assert site.rows(site.cluster) == wanted
 
+    site.run(FULL_RESTORE)
     site.section("Restore a full backup")
     site.cluster.wait_voters(3)
     assert site.rows(site.cluster) == backed_up
     site.cluster.stop()
 
-    latest = f"s3://{distant.BUCKET}/neumann/latest.tar.gz"
-    site.type(Typed(("n1",), f"aws s3 cp --quiet /mnt/backup/{TARBALL} {latest}\n", ""), 0)
-    site.section("A new site")
+    site.run(NEW_SITE)
+    site.lose_disks("m2")
+    site.section("Recover at a new site")
     assert site.rows(site.new_cluster) == backed_up
     assert not site.wrong, "\n\n".join(site.wrong)

@@ -1,4 +1,4 @@
-"""README.md and docs/start.md: each command is executed as printed, here or by the script in ELSEWHERE."""
+"""Runs the README's commands and the sh block of deploy.md as printed, here or by a script in ELSEWHERE."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests import tools
 from tests.procedures import readme
-from tests.procedures.cluster import BIN, Cluster, must
+from tests.procedures.cluster import Cluster
 from tests.procedures.readme import ROOT
 
 SMALL = {
@@ -20,7 +20,7 @@ SMALL = {
 """Options that make a script's run short."""
 
 ELSEWHERE = {
-    "As three containers": "scripts/compose-test",
+    "Docker Compose": "scripts/compose-test",
     "Start a node": "scripts/bare-install-test",
 }
 """Section -> the script that executes its sh block."""
@@ -43,21 +43,12 @@ def test_the_script_executes_the_section(section: str) -> None:
     assert f'readme --print "{section}"' in (ROOT / ELSEWHERE[section]).read_text()
 
 
-@pytest.mark.parametrize(("section", "count"), [("Start a node", 2), ("Ten lines of curl", 10)])
-def test_curl_says_what_is_printed(section: str, count: int, tmp_path: Path) -> None:
+def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
     tools.require("curl")
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
         own = cluster.members[0].admin_url
-        assert readme.check(section, {"http://127.0.0.1:9090": own}) == count
-
-
-def test_the_configuration_is_correct(tmp_path: Path) -> None:
-    found = list(readme.blocks("toml"))
-    assert found
-    for block in found:
-        (tmp_path / "config.toml").write_text(block.text)
-        must([BIN / "neumann", "--check-config", "--config", tmp_path / "config.toml"])
+        assert readme.check("Start a node", {"http://127.0.0.1:9090": own}) == 2
 
 
 @pytest.mark.timeout(180)

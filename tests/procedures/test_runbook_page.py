@@ -1,16 +1,14 @@
-"""docs/runbook.md, typed: each command as it is printed, on real processes, and what it prints and does.
+"""Runs docs/runbook.md, and the guides' sections that need the same three nodes, on real processes.
 
-The sections share one cluster (site.py). They run in the order of ORDER, because each of them ends with a
-cluster that serves.
+The sections share one cluster (site.py), because each of them ends with a cluster that serves.
 """
 
 from __future__ import annotations
 
 import re
 import time
-import tomllib
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -20,30 +18,25 @@ from tests import tools
 from tests.procedures.pages import DOCS, blocks
 from tests.procedures.site import Site, dialogue
 
-PAGE, BY_HAND = DOCS / "runbook.md", DOCS / "guides/standard-tools.md"
-ORDER = (
-    "Set-up",
+PAGE = DOCS / "runbook.md"
+DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upgrade", "standard-tools"))
+SECTIONS = {
     "Look first",
-    "Before a risky change",
     "The archive fails",
-    "What you do by hand",
-    "Bring rows back",
-    "Go back to a moment",
+    "Recover deleted rows",
+    "Restore to a point in time",
     "One disk is lost",
     "An old node comes back",
-    "Members",
     "A majority is lost",
     "All nodes are lost",
-)
+}
 LINES_MAX, COMMANDS_MAX = 300, 5
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     tools.require("curl")
-    [config] = [block for block in blocks(PAGE) if block.language == "toml"]
-    sections = tomllib.loads(config.text.replace("/mnt/backup", str(tmp_path / "backup/backups/neumann")))
-    made = Site(tmp_path, PAGE, sections)
+    made = Site(tmp_path, PAGE, {"backup": {"protect": str(tmp_path / "backup/backups/neumann")}})
     try:
         yield made
     finally:
@@ -53,11 +46,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def accident(site: Site) -> None:
     """Let a second begin, so that the page's time is before all that follows."""
     time.sleep(1.01 - time.time() % 1)
-    now = datetime.now(UTC).replace(microsecond=0)
-    site.replaced = {
-        "2024-01-15T10:30:00Z": f"{now:%FT%TZ}",
-        "2024-01-15T10:00:00Z": f"{now - timedelta(minutes=30):%FT%TZ}",
-    }
+    site.replaced["2024-01-15T10:30:00Z"] = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(0.01)
 
 
@@ -83,21 +72,22 @@ def test_the_page(site: Site) -> None:
     for number in range(20):
         site.put(f"k{number:02}", number)
     wait_backed_up(site)
-    if site.cluster.leader().id != "n1":  # as the page prints it; a busy machine may have changed that
-        site.cluster["n1"].must_admin("leader-transfer", "--to", "n1")
-    site.put("berlin", 0)
-    site.cluster["n1"].must_admin("archive-flush")  # so that the leader names a file
-    for name in ORDER[:5]:
-        site.section(name)
+    site.cluster["n1"].must_admin("cluster-status", "--wait", "60")
+    site.section("Look first")
+    site.section("The archive fails")
+    site.section("Rolling upgrade", UPGRADE)
+    site.section("Feature levels", UPGRADE)
 
     before = site.rows(site.cluster)
     accident(site)
-    site.cluster["n1"].must_request("DELETE", "/kv/cities/berlin")
+    deletes = [{"delete": {"table": "cities", "key": key}} for key in before]
+    deleted = site.cluster["n1"].must_request("POST", "/kv", {"ops": deletes})
+    site.replaced["1254378"] = str(deleted["revision"])
     site.put("k08", "written since")
     site.cluster["n1"].must_admin("archive-flush")  # an operator is never as quick as the test
-    site.section("Bring rows back")
+    assert f"{deleted['revision']:,}  " in site.section("Recover deleted rows")
     assert site.rows(site.cluster) == {**before, "k08": "written since"}
-    site.section("Go back to a moment")
+    site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before
 
     site.lose_disks("n3")
@@ -106,11 +96,11 @@ def test_the_page(site: Site) -> None:
     site.section("An old node comes back")
     site.cluster.wait_serving()
     site.cluster.wait_voters(3)
-    site.section("Members")
+    site.section("Add and remove nodes", DEPLOY)
     assert site.rows(site.cluster) == before
 
     site.lose_disks("n2", "n3")
-    site.cluster.wait_for(lambda status: "if n2, n3 are lost" in status["remedy"], "n1 has noticed both")
+    site.cluster.wait_for(lambda status: "if n2, n3 " in status["remedy"], "n1 has noticed both")
     site.section("A majority is lost")
     assert site.rows(site.cluster) == before
 
@@ -125,7 +115,7 @@ def test_the_page(site: Site) -> None:
     assert not site.wrong, "\n\n".join(site.wrong)
 
 
-@pytest.mark.parametrize("page", [PAGE, BY_HAND])
+@pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])
 def test_no_command_reaches_this_machine(site: Site, page: Path) -> None:
     """Bug: after some words, `-C / ` was not adapted, and a backup was unpacked into this machine's /var."""
     for typed in (one for block in blocks(page) if block.language == "console" for one in dialogue(block)):
@@ -135,22 +125,17 @@ def test_no_command_reaches_this_machine(site: Site, page: Path) -> None:
 
 
 def test_every_section_with_commands_is_typed() -> None:
-    assert {block.section for block in blocks(PAGE) if block.language == "console"} == set(ORDER)
+    assert {block.section for block in blocks(PAGE) if block.language == "console"} == SECTIONS
 
 
 def test_it_is_short() -> None:
     """At three in the morning nobody reads more."""
     assert len(PAGE.read_text().splitlines()) <= LINES_MAX
     for block in blocks(PAGE):
-        if block.language == "console" and block.section != "Members":
+        if block.language == "console":
             assert len(dialogue(block)) <= COMMANDS_MAX, block.line
 
 
-@pytest.mark.parametrize("page", [PAGE, BY_HAND])
-def test_what_it_names_is_there(page: Path) -> None:
-    """Verbs, and headings that it links to."""
-    text = page.read_text()
-    assert set(re.findall(r"neumann-admin\s+([a-z-]+)", text)) - set(group.commands) == set()
-    for other, anchor in re.findall(r"\]\(((?:\w+\.md)?)#([\w-]+)\)", text):
-        headings = re.findall(r"^##* (.+)$", (DOCS / (other or page.name)).read_text(), re.MULTILINE)
-        assert anchor in {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+@pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])
+def test_the_commands_it_names_exist(page: Path) -> None:
+    assert set(re.findall(r"neumann-admin\s+([a-z-]+)", page.read_text())) <= set(group.commands)

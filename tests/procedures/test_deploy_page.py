@@ -1,0 +1,62 @@
+"""Sets up the cluster of docs/guides/deploy.md: three nodes with TLS, and encrypted backups in S3."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+import neumann.sync
+from tests import distant
+from tests.procedures.pages import DOCS, blocks
+from tests.procedures.site import Site
+
+PAGE = DOCS / "guides/deploy.md"
+
+
+def configure(site, member):
+    """Give a node its secrets, and the page's configuration with its own id and addresses."""
+    for name in ("ca.pem", "tokens", "backup.key", f"{member.id}.pem", f"{member.id}.key"):
+        shutil.copy(site.root / "admin/tmp/secrets" / name, member.config.parent)
+    [text] = [block.text for block in blocks(PAGE) if block.language == "toml"]
+    own = {
+        'id = "n1"': f'id = "{member.id}"\ndata_dir = "{member.data}"',
+        '"10.0.0.1:7878"': f'"{member.address}"',
+        '"10.0.0.1:9090"': f'"{member.host}:{member.admin_port}"',
+        "/n1.": f"/{member.id}.",
+        "/etc/neumann": str(member.config.parent),
+        **{f"10.0.0.{peer.id[1]}:7878": peer.address for peer in site.cluster.members},
+    }
+    for printed, actual in own.items():
+        text = text.replace(printed, actual)
+    member.config.write_text(text)
+
+
+@pytest.mark.timeout(300)
+def test_three_nodes_with_encrypted_s3_backups(tmp_path, monkeypatch):
+    site = Site(tmp_path, PAGE, {})
+    site.replaced = {f"10.0.0.{number}": "127.0.0.1" for number in (1, 2, 3)}
+    site.environ = {"NEUMANN_ADMIN": ""}  # commands must find the node from its configuration
+    with distant.store() as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        try:
+            [token] = re.findall(r"^token +(\w+)$", site.section("Create keys"), re.MULTILINE)
+            for member in site.cluster.members:
+                configure(site, member)
+            site.section("Start")
+            secrets = tmp_path / "admin/tmp/secrets"
+            with neumann.sync.connect(
+                site.cluster.contact, ca_file=str(secrets / "ca.pem"), token=token
+            ) as db:
+                db.put("cities", "berlin", "DE")
+        finally:
+            site.close()
+        assert not site.wrong, "\n\n".join(site.wrong)
+
+        repository = neumann.Repository("s3://backups/neumann", encryption_key_file=secrets / "backup.key")
+        with repository.open_at(until="latest") as restored:
+            assert restored.get("cities", "berlin").value == "DE"
+        with pytest.raises(neumann.errors.WrongKey):
+            neumann.Repository("s3://backups/neumann").list()

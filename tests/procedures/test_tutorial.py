@@ -1,0 +1,39 @@
+"""Runs docs/start.md in one shell, as a reader would."""
+
+from __future__ import annotations
+
+import os
+
+from tests.ports import free_ports
+from tests.procedures.cluster import BIN, run
+from tests.procedures.pages import DOCS, blocks
+from tests.procedures.readme import dialogue
+from tests.procedures.site import pattern
+
+SEPARATOR = "=== next command ==="
+
+
+def test_the_tutorial(tmp_path):
+    script, steps = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"], []
+    for block in blocks(DOCS / "start.md"):
+        text = block.text.replace("/tmp/tutorial", str(tmp_path / "tutorial"))
+        if block.language == "toml":
+            script.append(f"cat > config.toml <<'END'\n{text}END")
+            continue
+        for step in dialogue(text):
+            steps.append(step)
+            if step.command.startswith("kill -9"):  # a reader is slower than the upload of the last write
+                script += ["neumann-admin archive-flush >/dev/null", step.command, "wait $! || true"]
+            else:
+                script.append(step.command)
+            script.append(f"echo '{SEPARATOR}'")
+    rpc_port, http_port = free_ports(2)
+    environ = {
+        "PATH": f"{BIN}:{os.environ['PATH']}",
+        "NEUMANN_NODE__LISTEN": f"127.0.0.1:{rpc_port}",
+        "NEUMANN_NODE__ADMIN_LISTEN": f"127.0.0.1:{http_port}",
+    }
+    ended = run(["bash", "-c", "\n".join(script)], environ, timeout_s=200)
+    assert ended.code == 0, ended.out + ended.err
+    for step, output in zip(steps, ended.out.split(f"{SEPARATOR}\n")[:-1], strict=True):
+        assert pattern(step.output).fullmatch(output), f"$ {step.command}\n{output}"
