@@ -136,6 +136,19 @@ def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
         assert before == {path: path.read_bytes() for path in before}
 
 
+def test_a_server_on_an_embedded_directory_announces_its_address(tmp_path):
+    """The store had none, and a node that is added later could not join."""
+    with Cluster(tmp_path, ids=("n1",)) as cluster:
+        server = cluster["n1"]
+        server.write_config({}, {})
+        with neumann.sync.open(server.data, node_id="n1") as db:
+            db.put("t", "k", 1)
+        cluster.start()
+        cluster.wait_for(
+            lambda status: status["members"][0]["address"] == server.address, "it has an address"
+        )
+
+
 class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
     T = "t"
 
@@ -212,13 +225,17 @@ def test_without_the_calls_that_macos_lacks(tmp_path):
     code = f"""
 exec({LIKE_MACOS!r}, {{"LIKE_MACOS": {LIKE_MACOS!r}}})
 import neumann.sync
-for run in range(2):
-    with neumann.sync.open("data") as db:
+for run, protect in enumerate(("", "backups")):
+    with neumann.sync.open("data", protect=protect) as db:
         db.put("t", str(run), "x" * 100_000)
         db.snapshot()
         print(len(list(db.scan("t"))))
+        if protect:
+            db.backup(protect)
+print(neumann.Repository("backups").restore("restored", until="latest").rows)
 """
-    assert run(code, cwd=tmp_path).stdout == "1\n2\n"
+    (tmp_path / "backups").mkdir()
+    assert run(code, cwd=tmp_path).stdout == "1\n2\n2\n"
 
 
 @pytest.mark.parametrize(("failure", "fallbacks"), [(0, 0), (errno.ENOTSUP, 2), (errno.EIO, None)])

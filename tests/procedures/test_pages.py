@@ -6,6 +6,7 @@ from tests.procedures.pages import DOCS, blocks
 
 EXECUTED = {
     "backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
+    "embedding.md": {"python"},  # tests/embedded/test_pages.py
     "http.md": {"console", "sh"},  # test_http_page.py
     "standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "runbook.md": {"console"},  # test_runbook_page.py
