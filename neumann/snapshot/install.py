@@ -3,7 +3,7 @@
 `fetch` brings it into `scratch/install/`. It fetches only the tables that this node lacks; tables with the
 same digest are reused. It also fetches every sealed segment above archived-through, so that this node could
 continue the archive. Everything is verified there. An interrupted fetch continues with what is there and
-verified. `place` then moves it into place with a journaled swap: the old state stays whole until the new one
+verified. `place` then moves it into place with a journaled swap: the old state stays intact until the new one
 is durable, and the vote is not touched.
 
 The leader answers `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
@@ -34,7 +34,7 @@ from neumann.store.table_reader import Table
 
 
 class FetchedSnapshot(NamedTuple):
-    """A whole, verified snapshot in `scratch/install/`. `segments` are names, oldest first."""
+    """A complete, verified snapshot in `scratch/install/`. `segments` are names, oldest first."""
 
     manifest: Manifest
     segments: tuple[str, ...]

@@ -31,8 +31,9 @@ class Policy(NamedTuple):
 class Ages:
     """How old snapshots are. All times but log times are of Clock.elapsed_ns.
 
-    For a snapshot from before this start, log time says how old it was then; `newest_ns` is the newest one's.
-    The time in which the node was down does not count: it can't be told from a clock that was set."""
+    For a snapshot from before this start, log time shows how old it was then; `newest_ns` is the newest
+    one's. The time in which the node was down does not count: it can't be distinguished from a clock that was
+    set."""
 
     def __init__(self, newest_ns: int, now_ns: int) -> None:
         self._newest_ns = newest_ns

@@ -1,7 +1,7 @@
 """Published snapshots on disk: `raft/snapshots/<index>-<term>/` holds a manifest and its tables.
 
 The tables are hard links to those in store/, so publishing costs no space. A directory is built under a
-temporary name, synced and renamed, so it is whole from the first moment. `latest`, a relative link, is
+temporary name, synced and renamed, so it appears atomically. `latest`, a relative link, is
 switched last.
 
 Users copy from here and delete here. So a node never needs these files for its own restart, and never chooses
@@ -10,8 +10,8 @@ old tables from it, because hard links share their mtime). Users also put other 
 name of the node's own, it is renamed; it is never mixed with the own one, and never lost.
 
 Readers also accept a flat copy (manifest and tables directly in the directory) and subdirectories with any
-name, as `scp` and `rsync` leave them. In a repository that is, or was, in an object store, tables may lie in
-`tables/` beside `snapshots/`, once for all snapshots: `table_path` finds them.
+name, as `scp` and `rsync` leave them. In a repository that is, or was, in an object store, tables may be
+stored in `tables/` beside `snapshots/`, once for all snapshots: `table_path` finds them.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 
 ASKED = "asked"
-"""An empty file in a snapshot that somebody asked for, or may have asked for. It is pruned later."""
+"""An empty file in a snapshot that was, or may have been, requested. It is pruned later."""
 
 
 class Published(NamedTuple):
     """A snapshot in some directory.
 
     `complete`: its manifest is readable, and every table is there. `manifest` is None if it is not readable;
-    then `time_ns` is 0, and `damage` says why. `bytes` is the size of the files that are there.
+    then `time_ns` is 0, and `damage` gives the reason. `bytes` is the size of the files that are there.
     """
 
     id: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     term: int
     time_ns: int
     path: str
@@ -262,7 +262,7 @@ def _places(disk: Files, directory: str) -> Iterator[str]:
 
 
 def _names(disk: Files, path: str) -> list[str]:
-    """The names in a directory; none if it is no directory."""
+    """The names in a directory; none if it is not a directory."""
     try:
         return disk.list(path)
     except NotADirectoryError:

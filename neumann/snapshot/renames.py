@@ -31,7 +31,8 @@ def run(disk: Disk, paths: Paths, journal: Journal) -> None:
 
 
 def finish(disk: Disk, paths: Paths) -> str:
-    """Finish or undo the swap in the journal. Returns one line that says which, or "" without a journal."""
+    """Finish or undo the swap in the journal. Returns a message that reports which, or "" without a
+    journal."""
     try:
         data = read_file(disk, paths.journal)
     except FileNotFoundError:
@@ -82,7 +83,8 @@ def _move(disk: Disk, paths: Paths, source: str, target: str) -> None:
 
 
 def _sync_parents(disk: Disk, paths: Paths, moves: Iterable[Move]) -> None:
-    """Sync targets first: a name must be durable at its new place before it disappears from the old one."""
+    """Sync targets first: a name must be durable at its new location before it disappears from the old
+    one."""
     targets = {posixpath.dirname(f"{paths.root}/{target}") for _, target in moves}
     sources = {posixpath.dirname(f"{paths.root}/{source}") for source, _ in moves}
     for directory in (*sorted(targets), *sorted(sources - targets)):

@@ -1,7 +1,7 @@
 """A segment file from elsewhere, an archive or a peer: what is in it, and how it ends.
 
-Such a file may be anything: a copy that was cut short, an open segment with its zeros, or a damaged one.
-Damage is returned as a value, because the frames before it may be all that the caller needs.
+Such a file may be anything: a copy that was cut short, an open segment with its zeros, or a corrupt one.
+Corruption is returned as a value, because the frames before it may be all that the caller needs.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _ALL_BODIES, _NO_BODIES = 0, (1 << 64) - 1
 
 class End(Enum):
     """How a segment file ends. OPEN: preallocated zeros follow, as in the newest segment of a live log.
-    BROKEN: the file is cut short or damaged."""
+    BROKEN: the file is cut short or corrupt."""
 
     SEALED = "sealed"
     OPEN = "open"
@@ -40,26 +40,26 @@ class RestorePoint(NamedTuple):
     """A marker with a name."""
 
     name: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     time_ns: int
 
 
 class Seal(NamedTuple):
-    """What the marker at the end of a segment says about time: the log time there, the median of the voters'
-    clocks, and how wrong the log time may be. The last two are 0 at feature level 1."""
+    """What the marker at the end of a segment records about time: the log time there, the median of the
+    voters' clocks, and how wrong the log time may be. The last two are 0 at feature level 1."""
 
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     time_ns: int
     clock_ns: int
     error_ns: int
 
 
 class SegmentScan(NamedTuple):
-    """A segment file, read from the start to its end or to the first damage.
+    """A segment file, read from the start to its end or to the first corruption.
 
     `last` is the end of the last good frame, or the header's previous point if there is none. `entries`
     counts client entries. The times are 0 without frames. `ended_ns` is the time at which the timeline ended,
-    None if it did not end here. `damage` says what is wrong, with file, offset and
+    None if it did not end here. `damage` describes the problem, with file, offset and
     index; it is "" for a sealed segment.
     """
 
@@ -122,7 +122,7 @@ def seal_frame(end: bytes) -> Frame | None:
 
 
 def seal_in(end: bytes) -> Seal | None:
-    """What that marker says, or None."""
+    """What that marker records, or None."""
     frame = seal_frame(end)
     if frame is None or not isinstance(marker := special_format.decode(frame), Marker):
         return None

@@ -1,4 +1,4 @@
-"""Reads every byte of a snapshot, and says what it holds or where it is damaged."""
+"""Reads every byte of a snapshot, and reports what it holds or where it is corrupt."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Summary(NamedTuple):
     """A snapshot in which every byte was read and is good. `rows` counts tombstones too."""
 
     id: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     term: int
     time_ns: int
     tables: int

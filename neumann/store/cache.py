@@ -3,7 +3,7 @@
 `BlockCache` helps reads that are close together; it drops the least recently used entry first. It takes a
 block only at the second lookup, so scattered reads displace nothing. `RowCache` helps rows that are read
 again and again, wherever they are: it pays only for the row, and not for the neighbours in its block. The
-event loop looks into both while lanes fill them; nobody holds a mutex during a read.
+event loop looks into both while lanes fill them; no mutex is held during a read.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _BLOCK_ROW_BYTES = 200
 _ROW_BYTES = 320
 """What a single row costs besides its bytes: five objects, and its slot in a dictionary."""
 _PRINTS_BYTES = 82
-"""What the prints of a block cost besides their bytes: an object, and its slot."""
+"""What the fingerprints of a block cost besides their bytes: an object, and its slot."""
 
 BlockId = tuple[bytes, int]
 """(digest of the table, number of the block)."""
@@ -54,7 +54,7 @@ class BlockCache:
         return entry[0]
 
     def note_read(self, block: BlockId, raw_bytes: int) -> bool:
-        """A lookup had to read this block. True if that happened lately too: then it is worth keeping.
+        """A lookup had to read this block. True if that also happened recently: then it is worth keeping.
 
         It needs no mutex. A race between threads can only make a block come in one lookup sooner or later.
         """
@@ -68,7 +68,7 @@ class BlockCache:
         return False
 
     def put_rows(self, block: BlockId, rows: Columns, raw_bytes: int) -> None:
-        """Keep the rows of a block. The least recently used blocks make room."""
+        """Keep the rows of a block. The least recently used blocks are evicted."""
         cost = raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys)
         with self._mutex:
             if cost <= self.bytes_max and block not in self._entries:
@@ -77,9 +77,9 @@ class BlockCache:
                 self._make_room()
 
     def keep_prints(self, kept: list[str | None], first: int, prints: Sequence[str]) -> None:
-        """Put the prints of some blocks into a table's own list, from the place `first` on, where a lookup
-        finds them without a search. They get at most half of the room. What was read first makes room, and
-        its places are None again."""
+        """Put the fingerprints of some blocks into a table's own list, from position `first` on, where a
+        lookup finds them without a search. They get at most half of the cache. The oldest are evicted first,
+        and their slots are None again."""
         cost = PRINT_BYTES * sum(map(len, prints)) + _PRINTS_BYTES * len(prints)
         with self._mutex:
             if cost > self.bytes_max // 2:
@@ -104,7 +104,7 @@ class BlockCache:
 class RowCache:
     """At most `bytes_max` of rows that were found in tables. `hits` counts successful lookups.
 
-    There are two generations. New entries go to the young one. When that fills half of the room, it becomes
+    There are two generations. New entries go to the young one. When that fills half of the cache, it becomes
     the old one, and the previous old one is dropped. So a lookup is one or two dictionary lookups, without
     the mutex.
 
@@ -134,7 +134,7 @@ class RowCache:
         return found
 
     def young(self) -> Mapping[str, Version]:
-        """The rows that were read lately. Who finds one here adds to `hits`."""
+        """The rows that were read recently. A caller that finds one here adds to `hits`."""
         return self._young
 
     def put(self, row: str, found: Version, version: int) -> None:
@@ -152,7 +152,7 @@ class RowCache:
 
     def forget(self, rows: Mapping[str, object] | None) -> None:
         """Drop these rows, because newer tables have them. Call this before those tables come into use.
-        None: all, because nobody has read for so long that it is not known which ones changed."""
+        None: all, because the memtable was never read, so the changed rows are unknown."""
         with self._mutex:
             self.version += 1
             if rows is None:

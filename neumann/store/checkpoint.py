@@ -9,9 +9,9 @@ The content of a manifest never depends on when a job ends (compaction.py); only
 does. So a slow node falls behind, but does not diverge. Everything here runs on the event loop; jobs run in
 the helper process, and disk work in the lane.
 
-A job runs again if its helper died, or if it met damage that a peer's copy has repaired. On a full disk the
-pipeline waits for room. Any other error ends it: it calls `failed` once, and makes no more snapshots. A
-member that stops also stops the pipeline at once.
+A job runs again if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
+the pipeline waits for disk space. Any other error ends it: it calls `failed` once, and makes no more
+snapshots. A member that stops also stops the pipeline immediately.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Owner(Protocol):
         ...
 
     async def mend(self, error: Corrupt) -> bool:
-        """True once the damaged file that the error names has been replaced by a good one."""
+        """True once the corrupt file that the error names has been replaced by a good one."""
         ...
 
     def merged(self, seconds: float, written_bytes: int) -> None:
@@ -165,7 +165,7 @@ class Checkpointer:
             await asyncio.wait([self._pipeline])
 
     def stop(self) -> None:
-        """Stop at once, and accept no more work. The log still has whatever is in no snapshot."""
+        """Stop immediately, and accept no more work. The log still has whatever is in no snapshot."""
         self._has_ended = True
         for task in self._running():
             task.cancel()
@@ -263,8 +263,8 @@ class Checkpointer:
 
     async def _job(self, function: str, params: Mapping[str, object]) -> TableRef | None:
         """Run a job that writes a table. Run it again if its helper died, if the disk was full, or if a file
-        that it reads was damaged and is repaired. Attempts are counted for each file, because many may be
-        damaged."""
+        that it reads was corrupt and is repaired. Attempts are counted for each file, because many may be
+        corrupt."""
         attempts: Counter[object] = Counter()
         while True:
             try:
@@ -285,7 +285,7 @@ class Checkpointer:
                 return TableRef(*fields) if fields else None
 
     async def _on_disk(self, work: Callable[[], Any]) -> Any:
-        """Do small disk work in the lane. Repeat it if the disk was full, and once if a damaged table was
+        """Do small disk work in the lane. Repeat it if the disk was full, and once if a corrupt table was
         repaired."""
         is_repaired = False
         while True:
@@ -309,7 +309,7 @@ class Checkpointer:
         """Unlink old manifests, and the tables that are neither in the newest one nor in `keep`, which has
         those of the one before.
 
-        Unlink nothing while writes are paused: somebody may be copying the directory.
+        Unlink nothing while writes are paused: an operator may be copying the directory.
         """
         if self._store.manifest.pause is None:
             remove_old(self._disk, self._store.directory)

@@ -113,8 +113,8 @@ def _tell(write: Callable[[], TableRef | None]) -> dict[str, Any]:
 
 
 def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> Iterator[Frame]:
-    """The frames in these parts of segments; together they continue the log from entry `first` on. Any damage
-    raises Corrupt, with the path."""
+    """The frames in these parts of segments; together they continue the log from entry `first` on. Any
+    corruption raises Corrupt, with the path."""
     before: FrameHeader | None = None
     for path, offset, length in pieces:
         file = disk.open(path)

@@ -1,6 +1,6 @@
 """The manifests in a store's directory. Each snapshot writes one, and the newest two are kept.
 
-A manifest is there whole or not at all (temporary name, sync, rename), and its tables are durable before it.
+A manifest appears atomically (temporary name, sync, rename), and its tables are durable before it.
 """
 
 from __future__ import annotations

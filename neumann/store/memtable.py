@@ -1,8 +1,8 @@
 """The memtable: what was written since the last snapshot marker.
 
-While nobody reads, it only keeps the frames. To keep rows instead, four new objects each, costs more than all
-else that a follower does for them, and a flush takes its rows from the log. The first reader makes the rows.
-From then on `apply` writes them at once, until the next marker.
+Until the first read, it only keeps the frames. To keep rows instead, four new objects each, costs more than
+all else that a follower does for them, and a flush takes its rows from the log. The first reader makes the
+rows. From then on `apply` writes them immediately, until the next marker.
 
 While it is active, only the event loop writes. Once frozen, it never changes. Any thread may read both.
 """
@@ -27,7 +27,7 @@ _RUN_ROWS = 2000
 class Memtable:
     """The rows of the frames after `first`, the previous marker. `skipped`: entries without effect.
 
-    `size_bytes` is an estimate: the size of those frames' bodies. `is_read`: somebody has read `rows`.
+    `size_bytes` is an estimate: the size of those frames' bodies. `is_read`: `rows` was read.
     """
 
     def __init__(self, first: LogPoint) -> None:
@@ -41,11 +41,11 @@ class Memtable:
 
     @property
     def rows(self) -> Rows:
-        """All rows. It takes some milliseconds if nobody has read 10,000 of them."""
+        """All rows. It takes some milliseconds for 10,000 unread rows."""
         self.is_read = True
         if self._unread:
             with self._mutex:
-                while self._unread:  # the event loop may add one meanwhile
+                while self._unread:  # the event loop may add one concurrently
                     frame, skipped = self._unread[0]
                     derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), self._rows)
                     self._unread.popleft()
@@ -75,7 +75,7 @@ class FrozenMemtable:
 
     @property
     def is_read(self) -> bool:
-        """Whether somebody has read its rows."""
+        """Whether its rows were read."""
         return self._memtable.is_read
 
     @property

@@ -1,7 +1,7 @@
 """Notices a backup that was copied over the state of a member.
 
 Such a copy replaces files with equal ones and adds older ones. The log then leads to the newest state again,
-and the node would serve as if nobody had copied anything. So store/ and raft/ each have a file `pair` with
+and the node would serve as if nothing had been copied. So store/ and raft/ each have a file `pair` with
 the same random name. It changes a second after a snapshot, each minute and at an orderly stop, and a backup
 of store/ has an earlier one. store/ is written first. It also has the name before, because a crash can come
 between.
@@ -31,7 +31,7 @@ def is_copied(disk: Disk, paths: Paths) -> bool:
 
 
 def _read(disk: Disk, path: str) -> list[str]:
-    """The name and the name before; empty if the file is missing or damaged: then nothing is known."""
+    """The name and the name before; empty if the file is missing or corrupt: then nothing is known."""
     try:
         return decode_note(read_file(disk, path), path)
     except (FileNotFoundError, Corrupt):

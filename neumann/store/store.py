@@ -1,13 +1,13 @@
-"""The live state of a node. A read looks into these places, from the newest to the oldest:
+"""The live state of a node. A read checks these levels, from newest to oldest:
 
     active memtable  ->  frozen memtables, newest first  ->  tables of the manifest, newest first
 
-The first place that has the row has its newest version; a tombstone means that the row is absent. A quarter
-of the cache room is for single rows found in tables, the rest for blocks (cache.py).
+The first level that has the row has its newest version; a tombstone means that the row is absent. A quarter
+of the cache is for single rows found in tables, the rest for blocks (cache.py).
 
 Only the event loop changes an LsmTree. It writes rows into `active`, freezes it at a snapshot marker, and
-adopts the manifest that a checkpoint made. All places are in one immutable value, which is replaced as a
-whole. So a lane's thread that has taken it can read undisturbed while the loop goes on.
+adopts the manifest that a checkpoint made. All levels are in one immutable value, which is replaced as a
+whole. So a lane's thread that has taken it can read undisturbed while the loop continues.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class LsmTree:
         return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._places.frozen)
 
     def peek(self, row: str) -> PeekResult:
-        """The newest version; None if there surely is none; COLD if only a read can tell.
+        """The newest version; None if there surely is none; COLD if a disk read is needed.
 
         This never touches the disk, so the event loop may call it. For a deleted row it returns the
         tombstone.
@@ -102,7 +102,7 @@ class LsmTree:
         return None
 
     def peek_all(self, rows: Sequence[str]) -> list[PeekResult]:
-        """HOT PATH. `peek` of each row. A row that was written or read lately costs no call."""
+        """HOT PATH. `peek` of each row. A row that was written or read recently costs no call."""
         if self._places.frozen:
             return [self.peek(row) for row in rows]
         written, read = self._places.active.rows.get, self.rows.young().get
@@ -146,7 +146,7 @@ class LsmTree:
             self.rows.put(row, found, version)
 
     def view(self) -> View:
-        """The state of this moment, which any thread may read later. Call this on the event loop, between
+        """The current state, which any thread may read later. Call this on the event loop, between
         frames.
 
         It copies the active memtable: some 50 us for 10,000 rows.
@@ -181,7 +181,7 @@ class LsmTree:
         return tuple(tables)
 
     def reopen(self, digest: bytes) -> None:
-        """Read this table from the file that replaced its damaged one. Any thread may call this."""
+        """Read this table from the file that replaced its corrupt one. Any thread may call this."""
         for table in self._places.tables:
             if table.ref.digest == digest:
                 table.reopen()

@@ -73,12 +73,12 @@ class Table:
         self._first_keys = self._index.first_keys
         self._starts = array("Q", [HEADER_BYTES, *self._index.ends])
         self._bounds = (*self._first_keys, self._index.last_key + "\0")
-        # The prints of each block, as far as they are in memory. The last place stands for what is behind all
-        # rows, and as [-1] for what is before them.
+        # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
+        # rows, and as [-1] for keys before them.
         self._prints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
     def peek(self, key: str, mark: str) -> PeekResult:
-        """The row, if memory is enough to tell. `mark` is its print: format.table.print_of(key)."""
+        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.print_of(key)."""
         number = bisect_right(self._bounds, key) - 1
         prints = self._prints[number]
         if prints is not None and mark not in prints:
@@ -132,7 +132,7 @@ class Table:
                 yield rows
 
     def reopen(self) -> None:
-        """Read from now on from the file that has this table's name now: it replaced a damaged one."""
+        """Read from now on from the file that has this table's name now: it replaced a corrupt one."""
         file = self._disk.open(self.path)
         weakref.finalize(self, file.close).atexit = False
         self._file = file
@@ -177,7 +177,7 @@ class Table:
             raise Corrupt(f"{self.path}: the rows are not those that the footer tells of")
 
     def check(self) -> None:
-        """Read every byte, and compare the checksums and the digest. This proves that the file is the table
+        """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
         that was written. It costs a third of `verify`, which also checks that the writer wrote a valid
         table."""
         table_format.check_magic(self._file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
@@ -195,7 +195,7 @@ class Table:
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
     def _load_prints(self, number: int) -> str:
-        """Read the filter that covers block `number`, and return the prints of this block."""
+        """Read the filter that covers block `number`, and return the fingerprints of this block."""
         first = number - number % FILTER_BLOCKS
         prints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
         before = self._index.rows_before(first)

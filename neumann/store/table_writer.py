@@ -1,7 +1,7 @@
 """Writes a sorted table: takes rows in order, and makes a file named by its digest (format/table.py).
 
-The file has a temporary name until it is whole and synced, so a crash leaves a temporary file and no table.
-The same rows make the same file; writing them again replaces the file with an equal one.
+The file has a temporary name until it is complete and synced, so a crash leaves a temporary file and no
+table. The same rows make the same file; writing them again replaces the file with an equal one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The state at one moment: point reads, scans, counts and the content digest.
+"""The state at one index: point reads, scans, counts and the content digest.
 
 A view never changes, and any thread may read it. It keeps its tables open, so their files may be unlinked
-meanwhile. Rows come in the order of their addresses; a scan never returns tombstones.
+in the meantime. Rows come in key order; a scan never returns tombstones.
 """
 
 from __future__ import annotations

@@ -73,8 +73,9 @@ class Context(ABC):
     @property
     @abstractmethod
     def stood_still(self) -> bool:
-        """Whether this process stood still for an election timeout and a second, and has not acted on it yet.
-        Others may have decided meanwhile, so a leader creates no frame before it has stepped down."""
+        """Whether this process was suspended for an election timeout and a second, and has not acted on it
+        yet. Others may have decided in the meantime, so a leader creates no frame before it has stepped
+        down."""
 
     def line_error(self) -> NeumannError | None:
         """Why this line of history takes no writes and confirms no reads any more; None while it lives."""
@@ -133,7 +134,7 @@ class Context(ABC):
 
     @abstractmethod
     def disk_full(self, error: DiskFull) -> None:
-        """The log has no room for its next segment, and retries. The leader steps down."""
+        """The log has no disk space for its next segment, and retries. The leader steps down."""
 
     @abstractmethod
     def special_applied(self, header: FrameHeader, entry: Special | None) -> None:

@@ -76,7 +76,7 @@ class Metrics:
         """Reason -> monotonic time of the last refusal."""
 
     def count_damage(self, kind: str, outcome: str) -> None:
-        """Count a damaged file by its kind and the outcome: repaired, dropped and so on."""
+        """Count a corrupt file by its kind and the outcome: repaired, dropped and so on."""
         self.corruption[kind, outcome] += 1
 
     def reject_peer(self, reason: str, now_ns: int) -> None:
@@ -116,7 +116,7 @@ class Usage(NamedTuple):
 
 
 def usage_of(disk: Disk, paths: Paths) -> Usage:
-    """The present disk usage. Raises OSError if a file is removed meanwhile."""
+    """The present disk usage. Raises OSError if a file is removed concurrently."""
     live: set[int] = set()
     tree_bytes(disk, paths.store, live)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))

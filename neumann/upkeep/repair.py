@@ -1,4 +1,4 @@
-"""Replaces damaged tables and segments with copies from other members, where these files are identical."""
+"""Replaces corrupt tables and segments with copies from other members, where these files are identical."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ T = TypeVar("T")
 
 
 class Repair:
-    """Fetches good copies of damaged files from `peers`, which are addresses.
+    """Fetches good copies of corrupt files from `peers`, which are addresses.
 
-    - A copy is checked completely, in scratch/, before a durable rename puts it in the place of the damaged
+    - A copy is checked completely, in scratch/, before a durable rename puts it in place of the corrupt
       file. Then published snapshots are linked to it, and open tables read from it.
-    - Code that meets damage (a read, a merge, the scrub) calls `mend`, and continues if it returns True.
+    - Code that finds corruption (a read, a merge, the scrub) calls `mend`, and continues if it returns True.
     - One repair runs for each file at a time, with one line in the log.
-    - If no member has a good copy, nothing changes, the damage is not served, and the next read or scrub
+    - If no member has a good copy, nothing changes, the corruption is not served, and the next read or scrub
       tries again. upkeep/scrub.py decides about files that no member has and this node does not need.
 
     This class is enough to open a node, when nothing reads its tables yet. It repairs no segments, because it
@@ -72,7 +72,7 @@ class Repair:
         return await self.attempt(error) is RepairResult.REPAIRED
 
     async def attempt(self, error: Corrupt) -> RepairResult:
-        """The same with the full result. Raises Unavailable if the node stops meanwhile."""
+        """The same with the full result. Raises Unavailable if the node stops first."""
         file = _damaged_file(self._paths, error)
         if file is None or self._stopped or not self._is_needed(file):
             return RepairResult.LATER
@@ -87,7 +87,8 @@ class Repair:
         return task.result()
 
     async def read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Return what `read` returns. If it meets damage, mend that and read again, once for each file."""
+        """Return what `read` returns. If it finds corruption, repair that and read again, once for each
+        file."""
         mended: set[object] = set()
         while True:
             try:
@@ -99,7 +100,8 @@ class Repair:
                 mended.add(path)
 
     def submit(self, lane: Lane, work: Callable[[], Any], done: DoneCallback) -> None:
-        """`lane.submit(work, done)`. If `work` meets damage, mend that and submit again, once for each file.
+        """`lane.submit(work, done)`. If `work` finds corruption, repair that and submit again, once for each
+        file.
 
         `done` is called exactly once, even if the repair fails or the node stops.
         """
@@ -160,7 +162,7 @@ class Repair:
         return outcome
 
     async def _fetch(self, file: _DamagedFile, address: str) -> None:
-        """Fetch and check a copy from this peer, and put it in the file's place.
+        """Fetch and check a copy from this peer, and replace the file with it.
 
         First it asks for one byte, with a short timeout: a read, a flush or an apply may wait for this
         repair, so an unreachable peer must not delay it for long.
@@ -261,7 +263,7 @@ class SealedSegments:
         )
 
     def was_dropped(self, name: str) -> bool:
-        """Whether the log has dropped this segment. Its file may still exist for a moment."""
+        """Whether the log has dropped this segment. Its file may still exist briefly."""
         first_index = self._first_index(name)
         return first_index is not None and self._wal.has_dropped(first_index)
 
@@ -274,7 +276,7 @@ class SealedSegments:
         """Where a final segment ends, or None if that is unknown now.
 
         For a segment before the log's base, it reads the header of the next file, so call it in a lane. If
-        that file is damaged too, the end is unknown.
+        that file is corrupt too, the end is unknown.
         """
         parsed, wal = names.parse_segment(name), self._wal
         assert parsed is not None, name
@@ -310,7 +312,7 @@ class SealedSegments:
 
 
 class _DamagedFile(NamedTuple):
-    """A damaged file, and the call that fetches it from a peer."""
+    """A corrupt file, and the call that fetches it from a peer."""
 
     kind: str
     method: str
@@ -333,7 +335,7 @@ def _damaged_file(paths: Paths, error: Corrupt) -> _DamagedFile | None:
 
 
 def is_of_table(paths: Paths, error: Corrupt) -> bool:
-    """Whether the damaged file is a table. A peer may have it, even if this node's log is unusable."""
+    """Whether the corrupt file is a table. A peer may have it, even if this node's log is unusable."""
     file = _damaged_file(paths, error)
     return file is not None and file.kind == "table"
 

@@ -1,4 +1,4 @@
-"""Reads all files of the store and the log regularly, so that damage is found before a file is needed."""
+"""Reads all files of the store and the log regularly, so that corruption is found before a file is needed."""
 
 from __future__ import annotations
 
@@ -39,13 +39,14 @@ DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
 class Scrub:
     """Reads every byte of a replica's tables, manifests, final segments and published snapshots.
 
-    The first pass begins 60 s after the start, or at once if the start had to skip damage (`is_urgent`). The
-    next one follows after an hour, or after 60 s if damage is left. `ask` begins one now. A pass runs in its
-    own lane and reads at most [store] scrub_bytes_per_s. With 0, it runs only on request.
+    The first pass begins 60 s after the start, or immediately if the start had to skip corruption
+    (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `ask` begins one
+    now. A pass runs in its own lane and reads at most [store] scrub_bytes_per_s. With 0, it runs only on
+    request.
 
-    A missing table that a manifest names counts as damage, and so does an unreadable file. Neither ends the
-    pass. Damage is repaired from a peer (upkeep/repair.py), and the newest manifests from memory. If no
-    member has a good copy, `DamagedFiles` removes the file if this node does not need it. It leaves files
+    A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
+    the pass. Corruption is repaired from a peer (upkeep/repair.py), and the newest manifests from memory. If
+    no member has a good copy, `DamagedFiles` removes the file if this node does not need it. It leaves files
     that could not be read, because their content may be good.
     """
 
@@ -138,7 +139,7 @@ class Scrub:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
     async def _wait(self) -> bool:
-        """Wait until the next pass is due. True if somebody requested it, even before the scrub started."""
+        """Wait until the next pass is due. True if it was requested, even before the scrub started."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._wait_s):
                 await self._request.wait()
@@ -150,7 +151,7 @@ class Scrub:
         if not self.progress.running:
             self._begin()
         self.progress.expected_bytes = await self._lane.run(self._expected_bytes)
-        # The newest first: for a file before the log's base, only the next file tells where it must end.
+        # The newest first: for a file before the log's base, only the next file shows where it must end.
         for name in reversed(await self._list(self._paths.wal)):
             path = f"{self._paths.wal}/{name}"
             if await self._lane.run(partial(self._segments.is_final, name)):
@@ -250,7 +251,8 @@ class Scrub:
         read: Callable[[], Iterator[int]],
         rewrite: Callable[[str], bool] | None = None,
     ) -> None:
-        """Read one file at the limited rate, and handle damage. A file that no longer exists was dropped."""
+        """Read one file at the limited rate, and handle corruption. A file that no longer exists was
+        dropped."""
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
             await self._read(read, scope)
@@ -353,7 +355,7 @@ class Scrub:
         return False
 
     async def _extend_log(self) -> None:
-        """Add the segments before the log's base again, if the damage that separated them is repaired."""
+        """Add the segments before the log's base again, if the corruption that separated them is repaired."""
         oldest = self._wal.oldest()
         front = await self._lane.run(partial(read_front, self._wal.files, oldest))
         if front and self._wal.oldest() is oldest and self._wal.take_front(front):
@@ -379,7 +381,7 @@ class Progress:
     """The running pass, or the last one.
 
     `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `found` counts
-    damaged files, and `unrepaired` those that are still damaged. `damage` describes the first of them.
+    corrupt files, and `unrepaired` those that are still corrupt. `damage` describes the first of them.
     """
 
     running: bool = False
@@ -393,22 +395,22 @@ class Progress:
 
 
 class DamagedFiles:
-    """Removes damaged files that no other member has and this node does not need.
+    """Removes corrupt files that no other member has and this node does not need.
 
     Members keep a table, a segment or a snapshot only while they need it. So the last node that has an old
-    file may find no good copy, and would report the damage for ever.
+    file may find no good copy, and would report the corruption forever.
 
         file                                        what happens to it
         a table that only an older manifest names   dropped, with that manifest: the newest replaces it
         an older manifest                           dropped
-        a published snapshot of this history,       the whole directory goes to aside/, so that nobody lists,
+        a published snapshot of this history,       the whole directory goes to aside/, so that nothing lists,
           older than the newest one                 chooses or copies it any more
         a final segment                             dropped with the log before it, if a published snapshot
                                                     has the entries, and the archive too if it is on (R7)
 
     All other files stay, and the next pass tries again: a newer file is needed, and files of another history
     or release in raft/snapshots/ belong to a user. During a pause of writes, nothing is removed, because
-    somebody copies the directory. A file that was removed by somebody else meanwhile counts as dropped.
+    the directory may be being copied. A file that another process removed counts as dropped.
     """
 
     def __init__(self, context: Context, snapshots: Snapshots, retention: LogRetention) -> None:
@@ -420,7 +422,7 @@ class DamagedFiles:
         self._retention = retention
 
     async def discard(self, path: str) -> str:
-        """Remove this damaged file if possible. Returns DROPPED, SET_ASIDE, or NEEDED if it stays."""
+        """Remove this corrupt file if possible. Returns DROPPED, SET_ASIDE, or NEEDED if it stays."""
         if self._context.state.pause is not None:
             return NEEDED
         directory, name = posixpath.split(path)
@@ -458,7 +460,7 @@ class DamagedFiles:
 
 
 def _may_be_of(history: History, disk: Disk, directory: str) -> bool:
-    """Whether a snapshot is of this history. True too if its manifest is damaged and can't tell."""
+    """Whether a snapshot is of this history. True too if its manifest is corrupt and gives no answer."""
     try:
         return read_manifest(disk, f"{directory}/{names.MANIFEST}").history == history
     except Corrupt:

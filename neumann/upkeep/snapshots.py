@@ -42,7 +42,7 @@ class Snapshots:
     1. A marker that demands a snapshot freezes the memtable at exactly its index.
     2. When the node's own log is durable up to there (R16), the Checkpointer writes the table and the
        manifest, in the order of the markers.
-    3. If the marker says so, the snapshot is published, and old ones are pruned.
+    3. If the marker requests it, the snapshot is published, and old ones are pruned.
 
     A marker may carry the digest that a majority reported for an earlier snapshot. If this node's digest
     differs, the replica has diverged and ends. A replica that has ended makes, publishes and prunes nothing.
@@ -115,7 +115,7 @@ class Snapshots:
     def submit_durable(self) -> None:
         """Start the snapshots whose markers are durable in this node's log.
 
-        It reads the durable index anew for each marker, because a truncation lowers it.
+        It reads the durable index again for each marker, because a truncation lowers it.
         """
         while self.pending and self.pending[0].header.last_index <= self._context.raft.durable_index:
             marked = self.pending.popleft()
@@ -124,14 +124,14 @@ class Snapshots:
             self.checkpointer.submit(marked.marker, marked.frozen, marked.state, pieces, wait_s)
 
     def _turn(self) -> int:
-        """How many members flush before this one. Nobody waits for a snapshot that is not published."""
+        """How many members flush before this one. No caller waits for a snapshot that is not published."""
         raft = self._context.raft
         return sum(member.node_id < raft.node_id for member in raft.configuration.members)
 
     # --- store.checkpoint.Owner ------------------------------------------------------------------
 
     def snapshot_made(self, manifest: Manifest, digest: bytes, marker: Marker) -> None:
-        """The manifest is durable and the store uses it. Waiting writes continue at once, because the
+        """The manifest is durable and the store uses it. Waiting writes continue immediately, because the
         publication may have to wait for disk space."""
         self.manifest = manifest
         index = manifest.point.index
@@ -157,7 +157,7 @@ class Snapshots:
         return [ref.digest for manifest in manifests for ref in manifest.tables]
 
     async def mend(self, error: Corrupt) -> bool:
-        """Replace the damaged file with a peer's copy. True if that succeeded."""
+        """Replace the corrupt file with a peer's copy. True if that succeeded."""
         return await self._repair.mend(error)
 
     def merged(self, seconds: float, written_bytes: int) -> None:
@@ -172,7 +172,7 @@ class Snapshots:
     # --- publishing ------------------------------------------------------------------------------
 
     def _publish_next(self) -> None:
-        """Publish the next snapshot whose marker says so. One at a time, in the order of the markers."""
+        """Publish the next snapshot whose marker requests it. One at a time, in the order of the markers."""
         while self._to_publish and not self._stopped:
             manifest, digest, publish_how = self._to_publish[0]
             if publish_how is not Publish.NO:
@@ -233,7 +233,7 @@ class Snapshots:
             log.warning("%d files of snapshot %s were linked again", missing, published.snapshot_id)
 
     def renew_pair(self) -> None:
-        """See store/pair.py. If there is no room, the old one stays."""
+        """See store/pair.py. If the disk is full, the old one stays."""
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -284,7 +284,7 @@ class Snapshots:
 class LogRetention:
     """Drops the part of one replica's log that is no longer needed (R7). wal/retention.py decides how much.
 
-    It keeps the log during a pause of writes, because somebody copies it then. A leader with an
+    It keeps the log during a pause of writes, because an operator may be copying it. A leader with an
     archive_command also keeps it until the entry that switches archiving on is applied. That entry names the
     point where this log begins.
 
@@ -311,7 +311,7 @@ class LogRetention:
             self._unlink(dropped)
 
     def drop_segment(self, name: str) -> bool:
-        """Drop the log up to the end of a damaged segment of which no member has a good copy.
+        """Drop the log up to the end of a corrupt segment of which no member has a good copy.
 
         Followers may still need it, but can't get it any more. False if a snapshot or the archive needs it.
         """

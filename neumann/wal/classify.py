@@ -1,9 +1,9 @@
 """PURE: what a node does about the log that it finds at start. One table, with a test for each row.
 
-The sync mark says how far fdatasync has surely come. Damage at or below the mark is corruption, even if a
-file only ends early. Damage above it is a torn batch, even if valid frames follow (R8). Damage at or below
-the newest manifest is already left out here (find.py), because it touches no vote. Damage above that manifest
-costs the node its vote until the log is again what it was.
+The sync mark records how far the log is known to be durable. A bad frame at or below the mark is corruption,
+even if a file only ends early. A bad frame above it is a torn batch, even if valid frames follow (R8).
+Corruption at or below the newest manifest is already left out here (find.py), because it touches no vote.
+Corruption above that manifest costs the node its vote until the log is again what it was.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ class Verdict(Enum):
     """What to do with the log. Nothing is cut without a copy.
 
     WHOLE     continue
-    TORN      cut what follows the end; nobody was told of it
+    TORN      cut what follows the end; it was never acknowledged
     DAMAGED   cut it too, and keep a floor at the last frame that may have been acknowledged
-    LOST      the same, but nobody knows where that frame was
+    LOST      the same, but that frame's position is unknown
     REFUSED   change nothing
     """
 
@@ -36,12 +36,13 @@ class Facts(NamedTuple):
     base_index, end_index   the point before the first good frame, and the end of the last one
     mark_index              the index of the sync mark
     manifest_index          the index of the store's newest manifest
-    mark_found              the log has exactly the mark's frame end, at the mark's place in the files; or it
+    mark_found              the log has exactly the mark's frame end, at the mark's position in the files; or
+    it
                             begins there, because the segment that the mark names was dropped
     mark_segment_lost       the log ends with a seal at the mark's point, and the next segment, which the mark
                             names, is missing or empty
     manifest_found          the log has exactly the manifest's frame end
-    tail_known              the frames from the mark's place on are readable, or an orderly stop left none
+    tail_known              the frames from the mark's position on are readable, or an orderly stop left none
     bytes_after             after the last good frame, its file has bytes that are not zeros
     files_after             segments follow that do not continue it
     """

@@ -1,15 +1,15 @@
 """Reads the log's directory at start, and finds how far the log can be followed. Changes nothing.
 
 The chain of segments is followed from the oldest file. If it breaks at or below the newest manifest, nothing
-is lost that counts for a vote. The search then resumes after the damage: at a later segment that leads to the
-manifest's point, or in the middle of a file exactly at that point, which identifies the whole log before it.
-Whether that file goes on after the point, or ended there with a seal, must be read and is never guessed: on
-every other node, a frame after a seal would be in another file. The files before the damage stay as they are,
-for the repair (upkeep/repair.py). A damaged segment header that was once durable is rebuilt from the
-preceding frame.
+is lost that counts for a vote. The search then resumes after the corruption: at a later segment that leads to
+the manifest's point, or in the middle of a file exactly at that point, which identifies the whole log before
+it. Whether that file continues after the point, or ended there with a seal, must be read and is never
+guessed: on every other node, a frame after a seal would be in another file. The files before the corruption
+stay as they are, for the repair (upkeep/repair.py). A corrupt segment header that was once durable is rebuilt
+from the preceding frame.
 
-The mark may name a place after damage. `tail` then finds the end of the frames that continue from there, or
-None if nothing shows that the file reached that far.
+The mark may name a position after corruption. `tail` then finds the end of the frames that continue from
+there, or None if nothing shows that the file reached that far.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ class Place(NamedTuple):
 
 
 class Found:
-    """The chain of segments that was followed, and what lies before and after it.
+    """The chain of segments that was followed, and what is before and after it.
 
     segments, headers, configurations   the chain, its frames' headers, and its configuration frames
     why, where                          what follows its end, and in which file
-    damaged                             the header of a damaged frame there, if the header is good
+    damaged                             the header of a corrupt frame there, if the header is good
     torn                                the bytes after the end in its file
     files_after                         segments that do not continue the chain
     empty                               files that a crash left without a byte
@@ -106,8 +106,8 @@ class Finder:
         self._mark, self._manifest_point, _ = expected
 
     def find(self) -> Found:
-        """Follow the chain, and leave out damage at or below the manifest. WrongHistory: a segment belongs to
-        another cluster or timeline."""
+        """Follow the chain, and leave out corruption at or below the manifest. WrongHistory: a segment
+        belongs to another cluster or timeline."""
         own, wanted = self._own, self._manifest_point.index
         first = self._follow(0)
         found, begin = first, 0
@@ -122,7 +122,7 @@ class Finder:
         return found
 
     def tail(self) -> LogPoint | None:
-        """The end of the frames from the mark's place on; None if they are not surely there."""
+        """The end of the frames from the mark's position on; None if they are not surely there."""
         mark = self._mark
         point = LogPoint(mark.index, mark.term, mark.chain)
         if mark.clean:
@@ -138,7 +138,7 @@ class Finder:
 
     def _resume(self) -> Found | None:
         """Resume the chain at the manifest's point, in the middle of the file that holds it. None if the
-        point isn't there, or if nothing shows whether the file goes on after it."""
+        point isn't there, or if nothing shows whether the file continues after it."""
         point = self._manifest_point
         number = sum(place.first_index <= point.index for place in self._own) - 1
         if number < 0:
@@ -279,7 +279,7 @@ def _configurations(result: Scan, data: bytes) -> list[Frame]:
 
 
 def _stands_before(data: bytes, mark: SyncMark) -> bool:
-    """Whether a frame, or the segment's header, proves that the file once reached the mark's place."""
+    """Whether a frame, or the segment's header, shows that the file once reached the mark's position."""
     if mark.offset == SEGMENT_HEADER_BYTES:
         return used_bytes(data[: mark.offset]) > 0
     return _offset_of(data, LogPoint(mark.index, mark.term, mark.chain)) == mark.offset
@@ -293,7 +293,7 @@ def _offset_of(data: bytes, point: LogPoint) -> int | None:
 
 
 def _is_seal(data: bytes, point: LogPoint) -> bool | None:
-    """Whether the frame that ends at `point` is a seal; None if it is damaged and no frame follows it."""
+    """Whether the frame that ends at `point` is a seal; None if it is corrupt and no frame follows it."""
     for offset, header in _headers_at(data, point):
         if header.end != point or header.kind is not Kind.MARKER:
             return False

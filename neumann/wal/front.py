@@ -1,4 +1,4 @@
-"""The segments before a log's base, which it left out at start because they were damaged.
+"""The segments before a log's base, which it left out at start because they were corrupt.
 
 Once they are repaired (upkeep/repair.py), the log can hold them again. A lane reads them; the event loop
 passes them to Log.take_front.

@@ -2,9 +2,9 @@
 
 Invariants:
   - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one lane.
-  - The columns in memory describe what was staged; `synced` says how far that is durable.
+  - The columns in memory describe what was staged; `synced` is how far that is durable.
   - A frame after a seal goes to a new segment, which is created in the same batch as the seal.
-  - The tail cache holds all frames that are not yet durable, so whatever was staged can be read at once.
+  - The tail cache holds all frames that are not yet durable, so whatever was staged can be read immediately.
   - `read`, `locate`, `read_frames` and the lookups may run on another thread. They use columns that only
     grow, and a read that met a truncation raises an error instead of returning.
 """
@@ -135,7 +135,7 @@ class Log:
         return self._writer.place
 
     def place(self, index: int) -> Synced:
-        """The place in the files where the frame that ends at `index` ends, as a sync mark names it."""
+        """The position in the files where the frame that ends at `index` ends, as a sync mark names it."""
         segments = self._segments
         segment = segments[lookup.number_of(segments, index + 1)]
         count = segment.count_through(index)
@@ -156,7 +156,7 @@ class Log:
 
     def drop_all_through(self, index: int) -> Drop:
         """Forget every segment before the one that continues `index`, and also the files before the base,
-        even if they are damaged: the log will not take them in again. Run the returned Drop in the lane."""
+        even if they are corrupt: the log will not take them in again. Run the returned Drop in the lane."""
         segments = self._segments
         count = sum(segment.last_index <= index for segment in segments[:-1])
         return self._forget(count, index)
@@ -182,7 +182,7 @@ class Log:
         return first_index <= self._dropped_through
 
     def oldest(self) -> Segment:
-        """The first segment; do not change it. If it is not whole, a repair is due."""
+        """The first segment; do not change it. If it is incomplete, a repair is due."""
         return self._segments[0]
 
     def take_front(self, front: list[Segment]) -> bool:
@@ -267,7 +267,7 @@ class Log:
 
     @property
     def disk_bytes(self) -> int:
-        """The size of all segments on disk, with the room reserved in the open one."""
+        """The size of all segments on disk, with the space reserved in the open one."""
         *others, open_one = (segment.end_bytes for segment in self._segments)
         return sum(others) + max(open_one, self._writer.room_bytes)
 
@@ -354,7 +354,8 @@ class Log:
         return [run.piece for run in lookup.runs(self._segments, after_index, last_index)]
 
     def _join_cached(self, parts: list[bytes], after_index: int, last_index: int) -> bytes | None:
-        """`parts` and the cached frames in (after_index, last_index]; None if one was evicted meanwhile."""
+        """`parts` and the cached frames in (after_index, last_index]; None if one was evicted
+        concurrently."""
         if after_index < last_index:
             try:
                 for segment, low, high in lookup.runs(self._segments, after_index, last_index):

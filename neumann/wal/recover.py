@@ -1,7 +1,7 @@
-"""Finds the log in its directory at start, and leaves it whole, durable and without a torn batch.
+"""Finds the log in its directory at start, and leaves it intact, durable and without a torn batch.
 
-First it reads and judges everything (wal/find.py, wal/classify.py). If something must be given up that was
-once durable, it calls `lose` before it changes anything: `lose` keeps the floor and lowers the mark, or
+First it reads and classifies everything (wal/find.py, wal/classify.py). If something must be given up that
+was once durable, it calls `lose` before it changes anything: `lose` keeps the floor and lowers the mark, or
 refuses. Then it moves strays, and copies of what it will cut, to aside/, durably; only then does it cut. A
 good frame above the sync mark stays. It is written again and synced before anybody hears of it.
 """
@@ -50,8 +50,8 @@ class Cut(NamedTuple):
 class Recovery(NamedTuple):
     """What was found: the headers of all retained frames, the point before them, and what was put aside.
 
-    `before`: files before `base`, which damage separates from the log. `mended`: segments whose header was
-    rebuilt.
+    `before`: files before `base`, which corruption separates from the log. `mended`: segments whose header
+    was rebuilt.
     """
 
     headers: list[FrameHeader]

@@ -22,8 +22,8 @@ def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
 
 
 def unneeded_through(snapshot_index: int, archived_through: int | None) -> int:
-    """The index up to which nobody needs this node's log. Up to there the newest published snapshot covers it
-    and, if archiving is on (None: off), so does the archive."""
+    """The index up to which this node's log is not needed. Up to there the newest published snapshot covers
+    it and, if archiving is on (None: off), so does the archive."""
     return snapshot_index if archived_through is None else min(snapshot_index, archived_through)
 
 
@@ -38,7 +38,7 @@ def retain(
     first one.
 
     The log is never dropped beyond the newest published snapshot, beyond `archived_through` if archiving is
-    on (None: off), or beyond `pinned_index` (somebody still reads what follows it). At least `retain_entries`
+    on (None: off), or beyond `pinned_index` (a reader still needs what follows it). At least `retain_entries`
     entries stay, and so does the open segment.
     """
     assert segments and retain_entries >= 0

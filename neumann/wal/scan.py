@@ -1,7 +1,7 @@
-"""Reads the bytes of one segment, up to the first thing that is no frame of this log.
+"""Reads the bytes of one segment, up to the first thing that is not a frame of this log.
 
-It does not judge. It measures and describes what follows the last good frame; wal/classify.py and the callers
-decide what that means.
+It decides nothing. It measures and describes what follows the last good frame; wal/classify.py and the
+callers decide what that means.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Scan(NamedTuple):
     """The good frames of a segment. They end at segment.end_bytes.
 
     `why`: what is there instead of the next frame. `damaged`: the header of that frame, if only its body is
-    damaged. `bytes_after`: how many bytes follow the last good frame, without the zeros at the end.
+    corrupt. `bytes_after`: how many bytes follow the last good frame, without the zeros at the end.
     """
 
     segment: Segment

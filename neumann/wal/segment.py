@@ -1,7 +1,7 @@
 """What a log keeps in memory about one segment: five columns, with one row for each frame.
 
 Rows are only appended, `lasts` after the other columns, and a truncation makes a new Segment. So a reader on
-another thread that holds a Segment sees whole rows without a lock.
+another thread that holds a Segment sees complete rows without a lock.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Segment:
     """One segment: its path, the point that it continues, and the columns of its frames.
 
     lasts, terms, chains, times: one value for each frame. ends: the file offset after the frame. `closed`:
-    the last frame is a seal. If the file is damaged below the newest manifest, the columns begin after that
+    the last frame is a seal. If the file is corrupt below the newest manifest, the columns begin after that
     manifest's point, at `start_bytes`, and may stay empty. `first_index` is always the file's own.
     """
 
@@ -117,7 +117,7 @@ class Segment:
 
     @property
     def is_whole(self) -> bool:
-        """False if the columns begin after damage. Such a file must not be copied or dropped."""
+        """False if the columns begin after corruption. Such a file must not be copied or dropped."""
         return self.start_bytes == SEGMENT_HEADER_BYTES and self.first_index == self.previous.index + 1
 
     @property

@@ -1,7 +1,7 @@
 """A small value in both slots of one file, so that a torn write leaves the other one (format/record.py).
 
 The vote and the sync mark are such files. Each write writes and syncs both slots in turn, first the one that
-may be torn. So at every moment one of them holds a value that was written whole.
+may be torn. So one of them always holds a completely written value.
 """
 
 from __future__ import annotations

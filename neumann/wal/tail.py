@@ -1,6 +1,6 @@
 """The tail cache of a log: the bytes of the newest frames, with all that are not yet durable.
 
-The event loop fills and cuts it. Any thread may read it, so a frame that was there a moment ago may be gone.
+The event loop fills and cuts it. Any thread may read it, so a frame that was just there may be gone.
 All frames after the index `after` are in the cache. Evicted frames are durable; read them from the files.
 """
 

@@ -5,8 +5,9 @@ Rules:
     the directory is synced; then the file is cut and synced.
   - A segment is trimmed and synced before the next one is created. The header and the name of the next one
     are durable before it gets a frame.
-  - A failed write or sync is final: every later batch fails at once (R9).
-  - Room is reserved before frames are written into it. If there is none (DiskFull), nothing is lost: the
+  - A failed write or sync is final: every later batch fails immediately (R9).
+  - Disk space is reserved before frames are written into it. If there is none (DiskFull), nothing is lost:
+  the
     queued operations stay queued, and the same batch or a later one may be run again. A seal counts as
     written even if the next segment can't be created yet.
 """
@@ -28,9 +29,9 @@ _FIRST_ROOM_BYTES = 32 * 1024
 
 
 class Synced(NamedTuple):
-    """A place in the log: the frame that ends at `point` ends at `offset` of the segment `segment_first`.
+    """A position in the log: the frame that ends at `point` ends at `offset` of the segment `segment_first`.
 
-    After a seal, the place is the start of the next segment, once that exists.
+    After a seal, the position is the start of the next segment, once that exists.
     """
 
     segment_first: int
@@ -82,7 +83,7 @@ class Writer:
     room_bytes       the size of the open segment's file
     waits_for_room   the next segment could not be created; running a batch, even an empty one, tries again
 
-    A segment begins with little room, and gets twice as much whenever it is full. So a small store is small.
+    A segment begins small, and doubles whenever it is full. So a small store is small.
     At most `segment_bytes` are reserved at a time.
     """
 
@@ -156,7 +157,7 @@ class Writer:
             self._reached = operation.end
         else:
             self._truncate(operation)
-            # Set this even if what follows finds no room: the old end is no longer in the log.
+            # Set this even if what follows finds the disk full: the old end is no longer in the log.
             self._reached = self.place = operation.end
             self.truncations += 1
 
@@ -214,7 +215,7 @@ class Writer:
 class WriteBatch:
     """All that was staged since the last batch: one unit of work for the lane (group commit).
 
-    `lower_to`: before a batch that truncates runs, a sync mark above this place must be lowered to it,
+    `lower_to`: before a batch that truncates runs, a sync mark above this position must be lowered to it,
     durably. None if the batch truncates nothing. Run the batches of a log in the order in which they were
     taken.
     """
