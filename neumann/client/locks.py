@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
+from neumann.client import arguments
 from neumann.client.lock_queue import Contender, persist, removal
 from neumann.client.rows import Check, Extend, batch_of
 from neumann.client.watch import Watchable
@@ -47,12 +48,12 @@ class Lock:
     """One use of a lock: `acquire`, then `release`. `on_loss` is called if the lease ends in between."""
 
     def __init__(self, store: Watchable, name: str, ttl: float, wait_s: float | None) -> None:
-        if not isinstance(name, str) or not name:
-            raise BadInput(f"invalid lock name {name!r}", remedy="use a non-empty string")
+        if not (name := arguments.text("name", name)):
+            raise BadInput("the name of a lock must not be empty")
         if not is_number(ttl) or not ttl >= TTL_S_MIN:
             raise BadInput(f"invalid ttl {ttl!r}", remedy=f"give a number of seconds, at least {TTL_S_MIN:g}")
-        if wait_s is not None and not (is_number(wait_s) and wait_s >= 0):
-            raise BadInput(f"invalid wait_s {wait_s!r}", remedy="give a number of seconds, or None")
+        if wait_s is not None:
+            wait_s = arguments.seconds("wait_s", wait_s, may_be_zero=True)
         self.on_loss: Callable[[], object] = lambda: None
         self.lost: LockLost | None = None
         self._store = store
@@ -72,9 +73,11 @@ class Lock:
     async def acquire(self) -> Held:
         """Wait for the lock and start renewing it. After an exception, nothing is held."""
         try:
-            async with asyncio.timeout(self._wait_s or None):
+            async with asyncio.timeout(self._wait_s or None) as limit:
                 is_held = await self._contend()
         except TimeoutError:
+            if not limit.expired():
+                raise
             is_held = False
         if not is_held:
             text = f"the lock {self._name!r} was not acquired within {self._wait_s:g} s"

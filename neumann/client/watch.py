@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from neumann.client import arguments
 from neumann.client.background import Background
 from neumann.client.rows import Rows
 from neumann.errors import Compacted
@@ -86,7 +87,8 @@ class Watchable(Rows):
         Without `since`, the watch includes every write that this store makes after the call. With it, the
         watch resumes after that index, and raises Compacted if those changes are no longer kept. `with_rows`
         starts with all current rows, and lists them again instead of raising Compacted."""
-        if since is not None:
+        table, prefix = arguments.text("table", table), arguments.text("prefix", prefix)
+        if (since := arguments.count("since", since)) is not None:
             return self._follow(table, prefix, since, with_rows)
         start = _Start(self)
         with suppress(RuntimeError):  # no event loop runs yet

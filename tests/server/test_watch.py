@@ -269,6 +269,13 @@ async def test_an_invalid_watch_fails_no_write(tmp_path):
             await anext(changes)
 
 
+@pytest.mark.parametrize("given", [{"table": None}, {"prefix": 1}, {"since": "7"}])
+async def test_arguments_of_the_wrong_type_are_refused(tmp_path, given):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(BadInput):
+            db.watch(**{"table": "t", **given})
+
+
 def test_a_sync_watch_starts_at_the_call(tmp_path):
     with neumann.sync.open(str(tmp_path)) as db:
         db.put("t", "before", 0)

@@ -69,6 +69,7 @@ EVENTS = (
     "restored apart",
     "watched",
     "turns",
+    "cancelled turns",
     "late writes",
 )
 """What a report counts besides the clients' operations and each kind of fault."""
