@@ -176,9 +176,12 @@ class Contender:
         """Whether no client has taken the lock between these indexes. False if that is unknown."""
         try:
             while since < through:
-                changes, since = await self._store._changes(LOCK_TABLE, self._name, since, 0.0)
+                changes, reached = await self._store._changes(LOCK_TABLE, self._name, since, 0.0)
                 if any(changed == self._name for changed, *_ in changes):
                     return False
+                if reached == since:  # only markers follow, which a watch does not pass
+                    break
+                since = reached
         except (BackPressure, Compacted):
             return False
         return True
