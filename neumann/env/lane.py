@@ -16,9 +16,9 @@ from typing import Any
 from neumann.env.doors import DoneCallback
 
 _Work = tuple[Callable[[], Any], DoneCallback]
-_FAST_S, _FAST_IN_A_ROW = 0.001, 16
-"""Short work runs on the loop only while it has proven to be this fast. So a slow disk never blocks the loop,
-and a disk that becomes slow blocks it once."""
+_FAST_S, _SMOOTHING = 0.001, 8
+"""Short work runs on the loop only while its moving average is below _FAST_S. So a slow disk never blocks the
+loop, and a stall moves the work back to the thread."""
 
 
 class RealLane:
@@ -30,7 +30,7 @@ class RealLane:
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._is_started = False
         self._submitted = self._finished = 0
-        self._fast_in_a_row = 0
+        self._average_s = _SMOOTHING * _FAST_S  # assume a slow disk at first
 
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
         self._submitted += 1
@@ -45,10 +45,9 @@ class RealLane:
             try:
                 return work()
             finally:
-                is_fast = time.perf_counter() - started_s < _FAST_S
-                self._fast_in_a_row = self._fast_in_a_row + 1 if is_fast else 0
+                self._average_s += (time.perf_counter() - started_s - self._average_s) / _SMOOTHING
 
-        if self._fast_in_a_row < _FAST_IN_A_ROW or self._finished != self._submitted:
+        if self._average_s >= _FAST_S or self._finished != self._submitted:
             self.submit(timed, done)
             return
         try:
