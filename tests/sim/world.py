@@ -17,7 +17,7 @@ from random import Random
 from typing import NamedTuple, Self
 
 from neumann.config import Config
-from neumann.errors import NeumannError, NotFound
+from neumann.errors import Corrupt, NeumannError, NotFound
 from neumann.format import message
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
@@ -360,13 +360,28 @@ class World:
             self.note("truncated", name, before.last.index, raft.last.index)
         self.election.saw(name, raft.term, raft.leader)
         self.log_matching.saw(name, raft.log)
-        self.committed.saw(name, raft.term, raft.commit_index, raft.log, lambda a, b: _read(member, a, b))
+        self.committed.saw(name, raft.term, raft.commit_index, raft.log, partial(self._frames, name, member))
         self.expiry.look(self.loop.time())
         if raft.role == "leader":
             self.matches.saw(name, raft.term, raft.last.index, raft.progress)
             if before is None or (before.role, before.term) != (raft.role, raft.term):
                 self.committed.leads(name, raft.term, raft.log)
         self.note("raft", name, raft.role, raft.term, raft.leader, raft.commit_index, *raft.last)
+
+    def _frames(self, name: str, member: Replica, after: int, last: int) -> Sequence[Frame]:
+        """Frames that a member has just committed. If bits rotted in its copy before that, they come from
+        another member with the same log."""
+        try:
+            return _read(member, after, last)
+        except Corrupt as error:
+            machine = next(machine for machine in self.machines if machine.name == name)
+            if not machine.kinds_at(str(error.detail.get("path"))):
+                raise
+            end = member.raft.log.end_at(last)
+            for other in filter(None, map(self.replica, self.machines)):
+                if other is not member and other.raft.log.end_at(last) == end:
+                    return _read(other, after, last)
+            raise
 
     def _hear(self, source: str, target: str, answer: bytes) -> None:
         said = message.decode(answer).message
