@@ -5,16 +5,17 @@ from __future__ import annotations
 from tests.procedures.pages import DOCS, blocks
 
 EXECUTED = {
-    "backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
-    "embedding.md": {"python"},  # tests/embedded/test_pages.py
-    "http.md": {"console", "sh"},  # test_http_page.py
-    "standard-tools.md": {"console", "toml"},  # test_procedures_page.py
+    "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
+    "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
+    "guides/http.md": {"console", "sh"},  # test_http_page.py
+    "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
+    "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
     "runbook.md": {"console"},  # test_runbook_page.py
-    "performance.md": {"sh"},  # tests/bench/test_page.py
-    "python.md": {"python"},  # test_python.py
+    "internals/performance.md": {"sh"},  # tests/bench/test_page.py
+    "guides/python.md": {"python"},  # test_python.py
     "start.md": {"console", "toml"},  # test_tutorial.py
-    "deploy.md": {"console", "sh", "toml"},  # test_deploy_page.py, test_runbook_page.py, scripts/compose-test
-    "upgrade.md": {"console"},  # test_runbook_page.py
+    "guides/deploy.md": {"console", "sh", "toml"},  # test_{deploy,runbook}_page.py, scripts/compose-test
+    "guides/upgrade.md": {"console"},  # test_runbook_page.py
 }
 
 
@@ -24,4 +25,4 @@ TYPED = {"bash", "console", "python", "sh", "toml"}
 def test_every_block_is_executed_by_a_test() -> None:
     for page in sorted(DOCS.rglob("*.md")):
         languages = {block.language for block in blocks(page)} & TYPED
-        assert languages == EXECUTED.get(page.name, set()), page
+        assert languages == EXECUTED.get(str(page.relative_to(DOCS)), set()), page

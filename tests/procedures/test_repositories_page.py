@@ -1,0 +1,89 @@
+"""Runs the blocks of docs/guides/repositories.md against an S3 server on loopback."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from datetime import UTC, datetime
+
+import pytest
+
+import neumann
+import neumann.sync
+from tests import distant, tools
+from tests.ports import free_ports
+from tests.procedures.cluster import BIN, must
+from tests.procedures.pages import DOCS, blocks
+
+
+@pytest.fixture
+def run_block(tmp_path, monkeypatch):
+    """Returns a function that runs the block with a given word, with its paths below `tmp_path`."""
+
+    def run(word, replaced=()):
+        [text] = [block.text for block in blocks(DOCS / "guides/repositories.md") if word in block.text]
+        own = {
+            "pip install": ": pip install",
+            "aws ": f"{shlex.join(distant.aws_command())} ",
+            "file://": f"file://{DOCS.parent}/",
+            "/mnt/": f"{tmp_path}/",
+            "/etc/neumann/": f"{tmp_path}/",
+        }
+        for printed, actual in (*own.items(), *replaced):
+            text = text.replace(printed, actual)
+        if text.startswith("[backup]"):
+            (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\n{text}')
+            text = "neumann-admin config-check config.toml"
+        must(["env", "-C", tmp_path, "bash", "-ec", text], {"PATH": f"{BIN}:{os.environ['PATH']}"})
+
+    for key, port in zip(("LISTEN", "ADMIN_LISTEN"), free_ports(2), strict=True):
+        monkeypatch.setenv(f"NEUMANN_NODE__{key}", f"127.0.0.1:{port}")  # commands look for a running node
+    with distant.store() as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        yield run
+
+
+def back_up_one_row(directory, location):
+    with neumann.sync.open(directory, protect=location) as db:
+        db.put("cities", "berlin", "DE")
+        db.backup(location)
+
+
+@pytest.mark.slow
+def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp_path, monkeypatch):
+    tools.require("aws", "rclone")
+    run_block("put-bucket-versioning")
+    back_up_one_row(tmp_path / "data", "s3://backups/neumann")
+    time.sleep(2.01 - time.time() % 1)  # object versions have times in whole seconds
+    before = f"{datetime.now(UTC):%FT%TZ}"
+    time.sleep(1.01)
+    must([*distant.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
+
+    remote = {
+        "TYPE": "s3",
+        "PROVIDER": "Other",
+        "ENDPOINT": os.environ["AWS_ENDPOINT_URL"],
+        "ACCESS_KEY_ID": os.environ["AWS_ACCESS_KEY_ID"],
+        "SECRET_ACCESS_KEY": os.environ["AWS_SECRET_ACCESS_KEY"],
+    }
+    for name, value in remote.items():
+        monkeypatch.setenv(f"RCLONE_CONFIG_REMOTE_{name}", value)
+    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails if it is set
+    monkeypatch.setenv("NEUMANN_NODE__ID", "embedded")
+    monkeypatch.setenv("NEUMANN_NODE__DATA_DIR", str(tmp_path / "restored"))
+    run_block("rclone", [("2024-01-15T10:00:00Z", before)])
+    with neumann.sync.open(tmp_path / "restored") as db:
+        assert db.get("cities", "berlin").value == "DE"
+
+
+def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path):
+    (tmp_path / "backup").mkdir()
+    back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
+    run_block("key-create")
+    run_block("encryption_key_file")
+    run_block("backup-copy", [("s3://offsite/", "s3://backups/")])
+    copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "backup.key")
+    with copy.open_at(until="latest") as restored:
+        assert restored.get("cities", "berlin").value == "DE"
