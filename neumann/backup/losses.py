@@ -56,9 +56,9 @@ def record_losses(
 
 
 def is_loss(problem: NeumannError) -> bool:
-    """Whether this is missing or corrupt log or backup data, as opposed to a record, a history file, or the
-    work of another cluster. An operator can repair those."""
-    is_repairable = re.search(r"/records/|\.history\b|history file", problem.message)
+    """Whether this is missing or corrupt log or backup data, as opposed to a record, a history file, a copy
+    of the data key, or the work of another cluster. An operator can repair those."""
+    is_repairable = re.search(r"/records/|\.history\b|history file|data key", problem.message)
     return isinstance(problem, ArchiveGap | Corrupt) and not is_repairable
 
 

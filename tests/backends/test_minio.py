@@ -13,7 +13,7 @@ from neumann.backends.s3 import S3Backend
 from neumann.errors import AccessDenied
 from tests import distant
 from tests.procedures.cluster import Cluster
-from tests.protection.losses import Disasters, environment
+from tests.protection.losses import Disasters, Place, environment
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy/s3"
 
@@ -65,7 +65,7 @@ def test_an_encrypted_cluster_is_protected_destroyed_and_restored(
     sections = {"backup": {"protect": location, "encryption_key_file": key_file}}
     with environment(minio.limited_to(policy)), Cluster(tmp_path / "cluster", sections=sections) as cluster:
         cluster.start("--bootstrap")
-        loss = Disasters(cluster).strike(Random(1), (1.0, 1.0))
+        loss = Disasters(cluster, Place(location, {}, None)).strike(Random(1), "steady", (1.0, 1.0))
         assert loss.acknowledged > loss.lost
         cluster.members[0].must_admin("archive-check")
         assert list(S3Backend(location).list()) == ["encrypted"]

@@ -88,9 +88,11 @@ def test_a_tampered_object_is_corruption(admin, site, tmp_path, pattern):
     sealed = shutil.copytree(site / "sealed", tmp_path / "sealed")
     path = max((sealed / "encrypted").glob(pattern))
     path.write_bytes(path.read_bytes()[:-1])
-    for command in ("drill", "verify-checksums"):
+    # An older backup is a known loss once it has been reported. The rest can be repaired, and keeps failing.
+    for command in ("verify-checksums", "drill")[: 1 if pattern.startswith("snapshots") else 2]:
         done = admin(command, "--repo", sealed, KEY, site / "key")
         assert done.code == 5, done.out + done.err
+    assert pattern != "key.2" or admin("drill", "--repo", sealed, KEY, site / "key").code == 5
 
 
 def test_wal_push_never_writes_clear_text_into_an_encrypted_repository(admin, site, stopped, tmp_path):
