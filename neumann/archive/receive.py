@@ -1,23 +1,19 @@
 """`wal-receive`: writes frames into an archive as soon as they are committed, for an RPO under a second.
 
-It asks a node again and again for the frames after the end of the archive (`log.read`). It writes them
-durably to `<segment>.wal.part` at the destination before it asks for more. The part has the segment's header
-and frames exactly as every node's log has them (R4), and only committed ones (R6). At the frame that seals
-the segment, the whole file is verified and gets its name, just as wal-push does it, and the part is removed.
-So this may be killed at any moment: it continues after the whole frames in the part.
+It polls a node for the frames after the end of the archive (`log.read`), and appends them durably to
+`<segment>.wal.part` before it requests more. The part has the same bytes as every node's log (R4), and only
+committed frames (R6). At the frame that seals the segment, the file is verified and stored under its final
+name, as by wal-push, and the part is removed. That runs in a thread while the next segment is received. After
+a kill, the receiver resumes after the intact frames of the part.
 
-An object can't grow, so in a store a segment has many parts. Each one has the name and the header of a
-segment that begins there, and is written once.
+An object cannot grow, so in a bucket a segment has many parts. Each has the name and the header of a segment
+that begins there, and is written once.
 
-A whole segment may be large and its way long. So it gets its name in a thread, while the next one is
-received.
+Two receivers may write to one destination, because they have the same bytes to write. After a conflict, a
+receiver reads the destination again and continues at its end.
 
-Two of these may write to one place, when a leader was replaced and does not know it yet. Both have the same
-bytes to write. If one finds the other's work in its way, it looks again at what is there, and goes on behind
-that.
-
-It may run beside archive_command, with the same destination or another. The nodes keep no log for it. After a
-long absence it may find that the log it needs is dropped; that is a gap, and it says so.
+It may run beside archive_command. The nodes keep no log for it, so after a long absence it may report a gap.
+`[backup] protect` does not use it: the leader streams its own log (protection/stream.py).
 """
 
 from __future__ import annotations

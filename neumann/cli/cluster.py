@@ -31,7 +31,7 @@ def cluster_info(call: Call, path: str | None) -> None:
 
 
 def _write(path: str, text: str) -> None:
-    """Replace the file by this text, durably, as a whole."""
+    """Replace the file atomically and durably."""
     places, path = Backends(RealDisk()), place_name(path)
     try:
         _, root, key = parse(path)
