@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from neumann.embedded import EmbeddedStore
     from neumann.env.local import StrPath
     from neumann.errors import NeumannError
+    from neumann.format.status import ProtectionStatus, Status
     from neumann.query.statement import QueryResult
     from neumann.repository import Repository
     from neumann.shared.store import SharedStore
@@ -35,11 +36,13 @@ __all__ = [
     "EmbeddedStore",
     "Extend",
     "NeumannError",
+    "ProtectionStatus",
     "Put",
     "QueryResult",
     "Repository",
     "Row",
     "SharedStore",
+    "Status",
     "Store",
     "__version__",
     "connect",
@@ -52,6 +55,7 @@ _HOMES = {
     ),
     "EmbeddedStore": "neumann.embedded",
     "NeumannError": "neumann.errors",
+    **dict.fromkeys(("ProtectionStatus", "Status"), "neumann.format.status"),
     "QueryResult": "neumann.query.statement",
     "SharedStore": "neumann.shared.store",
     "Repository": "neumann.repository",
