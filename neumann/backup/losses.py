@@ -34,6 +34,11 @@ class Losses(NamedTuple):
         """Whether this problem was reported before."""
         return _key(repository, problem) in self.errors
 
+    @property
+    def segments(self) -> list[str]:
+        """The names of the segments that were found corrupt."""
+        return re.findall(r"[0-9a-f-]+\.wal\b", " ".join(sorted(self.errors)))
+
 
 def read_losses(repository: RepositoryFiles) -> Losses:
     """The record, which is empty for a repository without losses."""
@@ -64,7 +69,7 @@ def is_loss(problem: NeumannError) -> bool:
 
 def rescan(catalog: Catalog, losses: Losses) -> None:
     """Read the segments again that were found corrupt, because their headers alone may look intact."""
-    for name in re.findall(r"[0-9a-f-]+\.wal\b", " ".join(losses.errors)):
+    for name in losses.segments:
         if (begin := names.parse_segment(name)) is not None and (segment := catalog.last_to_begin(*begin)):
             catalog.scan(segment, bodies=True)
 

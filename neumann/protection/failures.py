@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
+from neumann.backends.base import ConcurrentWriter
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.upkeep.metrics import Protected
 
@@ -51,7 +52,7 @@ class Failures:
         """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""
         if (failure := self.steps.get(step)) is None:
             return False
-        is_transient = type(failure.error) in (Unavailable, OutcomeUnknown)
+        is_transient = type(failure.error) in (Unavailable, ConcurrentWriter, OutcomeUnknown)
         return not is_transient or failure.attempts > _TOLERATED.get(step, 1)
 
     def error(self, step: str) -> NeumannError | None:

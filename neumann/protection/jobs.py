@@ -20,12 +20,13 @@ from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.config import BackupConfig, Config
 from neumann.env.doors import Disk, Env, Openable, ReadableFile
-from neumann.errors import NeumannError
+from neumann.errors import ArchiveGap, Corrupt, NeumannError, WrongHistory
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.protection.calls import storage_error
 from neumann.recovery.coverage import Archived, ClusterView
+from neumann.recovery.path import latest_history
 from neumann.runtime import file_env
 
 if TYPE_CHECKING:  # a worker does not load the node
@@ -73,14 +74,13 @@ class Verify:
 
 @dataclass(frozen=True)
 class Expire:
-    """Applies the retention policy. Returns the number of deleted files."""
+    """Applies the retention policy."""
 
     keep: Keep
     timeline: str
 
-    def run(self, repository: RepositoryFiles, env: Env) -> int:
-        done = expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
-        return len(done.deleted)
+    def run(self, repository: RepositoryFiles, env: Env) -> expire.Expiry:
+        return expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
 
 
 @dataclass(frozen=True)
@@ -90,8 +90,16 @@ class FindConflict:
     timeline: Timeline
 
     def run(self, repository: RepositoryFiles, env: Env) -> Problem | None:
-        error = retire.latest_conflict(repository, self.timeline)
-        return Problem("timeline", error.message, error.remedy) if error is not None else None
+        if (conflict := retire.latest_conflict(repository, self.timeline)) is not None:
+            return Problem("timeline", conflict.message, conflict.remedy)
+        catalog = retire.full_catalog(repository)
+        try:
+            latest_history(catalog)
+        except (ArchiveGap, Corrupt, WrongHistory) as error:
+            where = f"{repository.location}/{names.WAL}"
+            remedy = f"put that timeline's history file back, or move all its files out of {where}"
+            return Problem("timeline", f"`latest` would be refused: {error.message}", remedy)
+        return None
 
 
 @dataclass(frozen=True)

@@ -329,10 +329,13 @@ class Leadership:
 
     async def _expire(self) -> None:
         keep = Keep.of(self._node.config.backup)
-        deleted = await self._submit(jobs.Expire(keep, str(self._history.timeline)))
+        expiry = await self._submit(jobs.Expire(keep, str(self._history.timeline)))
         self._steps.clear()
         self._is_listing_due = self.replica.archiving.archiver.status.files_total > jobs.LARGE_FILES
-        _log.info("expire: %d files deleted", deleted)
+        if expiry.held:
+            _log.warning("expire: suspended: %s", expiry.held)
+        else:
+            _log.info("expire: %d files deleted", len(expiry.deleted))
 
     async def _list(self) -> None:
         """Prepare the listing for the web console. Protection does not depend on it."""

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
 from neumann.backup.checks import Check, check_names, read_check
+from neumann.backup.losses import read_losses
 from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
@@ -60,7 +61,8 @@ class Findings:
     base: Base | None = None
     segments: dict[int, LogPoint | None] = field(default_factory=dict)
     log_bytes: int = 0
-    parts: dict[str, int] = field(default_factory=dict)
+    parts: dict[str, Entry] = field(default_factory=dict)
+    has_changed_part: bool = False
     checks: dict[str, Check] = field(default_factory=dict)
     others: frozenset[str] = frozenset()
     activity: frozenset[str] = frozenset()
@@ -121,6 +123,7 @@ class _Probe:
         self._repository = repository
         self._history = history
         self._before = before
+        self._suspects: set[str] = set()
 
     def _remember(self, key: str, value: list[Any], *, is_urgent: bool = False) -> None:
         self.found.cache[key] = value
@@ -213,9 +216,20 @@ class _Probe:
         own = {
             name: one[1] for name in listed if (one := _parse(name)) and one[0] == timeline and one[1] > after
         }
-        found.parts = {name: listed[name].size for name in own if name.endswith(names.PART)}
+        found.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
+        found.has_changed_part = any(
+            old.size == new.size and old.version != new.version
+            for name, old in self._before.parts.items()
+            if (new := found.parts.get(name)) is not None
+        )
         segments = {name: listed[name] for name in own if name not in found.parts}
         found.log_bytes = sum(entry.size for entry in segments.values())
+        # A check records its result with a backup. Without one, only its list of losses shows what it found.
+        has_backup = found.base is None or found.base.backup
+        reported = [] if has_backup else [n for n in read_losses(self._repository).segments if n in segments]
+        for name in reported:
+            self._remember(f"reported {name}", [])
+        self._suspects = {name for name in reported if f"reported {name}" not in self._before.cache}
         for name, end in self._read_ends(segments):
             found.segments[own[name]] = LogPoint(*end[:3]) if end else None
 
@@ -223,6 +237,7 @@ class _Probe:
         """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
         cache = self._before.cache
         unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
+        unknown += sorted(self._suspects.intersection(files).difference(unknown))
         self.found.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
         unknown = unknown[:_NEW_SEGMENTS_MAX]
         self.found.read_files += len(unknown)
@@ -241,7 +256,9 @@ class _Probe:
         try:
             if name.endswith(names.PART):
                 last = (log_files.read_part(self.backend, name) or (None,))[0]
-            elif name in self._before.cache and not log_files.is_intact(self.backend, name):
+            elif (name in self._before.cache or name in self._suspects) and not log_files.is_intact(
+                self.backend, name
+            ):
                 last = None
             else:
                 last = log_files.read_seal(self.backend, name, entry)
@@ -266,14 +283,15 @@ class _Probe:
         created_ns = history.records[-1].time_ns
         suspects = {
             timeline
-            for timeline in known - retired - {history.timeline}
+            for timeline in known - {history.timeline}
             if timeline not in ancestors
             or (timeline in newest and not 0 < (ends[newest[timeline]] or [0])[-1] <= created_ns)
         }
         if suspects or higher_backups or history.timeline in retired:
             markers = [name for name in listed if names.parse_history(name) or names.parse_retired(name)]
-            self.found.others = frozenset([*markers, *higher_backups[:1]])
-            self.found.activity = frozenset(newest[timeline] for timeline in suspects if timeline in newest)
+            versions = (f"{name} {listed[name].version}" for name in markers)
+            self.found.others = frozenset([*versions, *map(str, suspects), *higher_backups])
+            self.found.activity = frozenset(newest[one] for one in suspects - retired if one in newest)
 
 
 def _parse(name: str) -> tuple[Timeline, int] | None:

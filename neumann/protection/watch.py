@@ -188,8 +188,9 @@ class Watch:
         stream = self._stream
         sealed = max(found.end, self._replica.archiving.archiver.pushed_through)
         expected = {name: size for name, size in before.items() if first_index_of(name) > sealed}
-        there = {name: size for name, size in found.parts.items() if first_index_of(name) > sealed}
-        if any(name not in there or (has_sizes and there[name] < size) for name, size in expected.items()):
+        there = {name: one.size for name, one in found.parts.items() if first_index_of(name) > sealed}
+        lost = (name not in there or (has_sizes and there[name] < size) for name, size in expected.items())
+        if found.has_changed_part or any(lost):
             stream.distrust_parts()
             stream.is_attached = False
         elif is_idle and (there != expected if has_sizes else there.keys() != expected.keys()):

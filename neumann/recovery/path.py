@@ -200,6 +200,12 @@ def find_path(
         raise
 
 
+def latest_history(catalog: Catalog) -> History:
+    """The timeline that `latest` means. Raises the error with which a restore would refuse to choose."""
+    _check_one_cluster(catalog)
+    return _history(catalog, LATEST, "", "")
+
+
 def _check_one_cluster(catalog: Catalog) -> None:
     clusters = sorted(catalog.cluster_ids())
     if len(clusters) > 1:

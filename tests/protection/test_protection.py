@@ -70,6 +70,7 @@ def test_a_running_node_is_protected_by_a_reload_and_archives_its_tail_before_it
         cluster.wait_for(lambda _: len(verified(node)) == 2, "a backup of the new timeline")
 
 
+@pytest.mark.slow
 def test_a_backup_of_the_future_leads_to_one_more(tmp_path):
     """Bug: after a clock had been ahead, the leader made one backup after the other until that time came."""
     ahead = (

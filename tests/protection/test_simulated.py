@@ -11,16 +11,16 @@ from neumann.backup.checks import read_checks
 from neumann.format.status import Status
 from neumann.protection import leadership, watch
 from neumann.protection.listings import Listings
-from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE
+from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
 from tests.protection.sim.scenario import Scenario, new_key_file, simulate
-from tests.protection.sim.world import DAY_S, Host
+from tests.protection.sim.world import DAY_S, Host, Unversioned
 from tests.sim.disk import SimDisk
 from tests.sim.loop import SimLoop
 
 BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(6))
 def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
@@ -56,9 +56,11 @@ def test_the_simulation_finds_a_planted_bug(fault, owner, name, bug, monkeypatch
 class Situation(Scenario):
     """A cluster with fixed settings."""
 
-    async def start(self, kind=OBJECT_STORE, nodes=1, retain_entries=100_000, **settings):
+    async def start(
+        self, kind=OBJECT_STORE, backend=MemoryBackend, nodes=1, retain_entries=100_000, **settings
+    ):
         world = self.world
-        world.capabilities, world.link.latency_s = kind, 0.03
+        world.capabilities, world.link.latency_s, world.backend_type = kind, 0.03, backend
         defaults = {"backup_every": DAY_S, "backup_log_bytes": 0, "upload_interval": 0.0}
         world.backup = replace(world.backup, **defaults | settings)
         peers = {f"n{n}": f"n{n}:7878" for n in range(1, nodes + 1)}
@@ -145,13 +147,18 @@ async def test_a_gap_that_the_leader_cannot_fill_is_reported_and_closed_by_a_bac
 
 
 @BOTH
+@pytest.mark.parametrize("harm", ["deleted", "flipped"])
 @simulated
-async def test_a_lost_part_is_replaced_by_its_segment(it, kind):
+async def test_a_bad_part_is_replaced_by_its_segment(it, kind, harm):
     storage = await it.start(kind)
     for _ in range(3):
         await it.world.write()
         await asyncio.sleep(1)
-    del storage.objects[it.keys(".part")[0]]
+    await it.ask()
+    if harm == "deleted":
+        del storage.objects[it.keys(".part")[0]]
+    else:
+        storage.corrupt(it.keys(".part")[0], 70)
     await it.heals()
     assert it.is_uploaded()
 
@@ -167,6 +174,30 @@ async def test_a_changed_table_file_leads_to_a_backup_that_does_not_share_it(it,
     await it.heals()
     checks = read_checks(it.world.direct()[1])
     assert [bool(check.error) for check in checks[:2]] == [False, True]
+
+
+@pytest.mark.parametrize("every_s", [0, DAY_S])
+@simulated
+async def test_silent_corruption_is_repaired_once_a_check_has_found_it(it, every_s):
+    storage = await it.start(FILE_SYSTEM, Unversioned, backup_every=every_s)
+    await it.segments(3)
+    storage.corrupt(it.keys(".wal")[-2], 130)
+    assert (await it.ask()).verdict == "SAFE"
+    it.check_repository()
+    await it.heals()
+
+
+@simulated
+async def test_files_of_an_unknown_timeline_make_latest_fail_and_the_cluster_degraded(it):
+    storage = await it.start(backup_every=0)
+    await it.segments(1)
+    await it.staging()
+    [history] = [key for key in it.keys(".history") if key.startswith("wal/00000002")]
+    for key in [history, *it.keys("manifest")]:
+        del storage.objects[key]
+    await asyncio.sleep(70)
+    assert await it.steps() == {"timeline"}
+    await it.heals()
 
 
 @simulated

@@ -116,7 +116,8 @@ class Scenario:
             return False
         objects = world.storage.objects
         is_hidden = world.storage.unreadable or any(
-            objects.get(key) == data and not _is_old_part(key, window) for key, data in self.hidden.items()
+            objects.get(key, b"").startswith(data) and not _is_old_part(key, window)
+            for key, data in self.hidden.items()
         )
         try:
             timeline, index, keys = world.restore(SimDisk(), world.hosts[0].config)
@@ -169,7 +170,7 @@ class Scenario:
     async def follow_remedy(self, status):
         """Do what the remedy says, if it is one of those that may need an operator."""
         world, remedy, host = self.world, status.remedy, self.world.leader()
-        if not re.search("--init|timeline-retire|new repository", remedy):
+        if not re.search("--init|timeline-retire|move all its files|new repository", remedy):
             return
         assert self.needs_operator, f"no fault justifies this remedy: {status.reason}"
         world.note("remedy", remedy)
@@ -179,6 +180,10 @@ class Scenario:
             guard.admit(
                 world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True
             )
+        elif "move all its files" in remedy:
+            [prefix] = re.findall(r"timeline \d+-(\w+) came from|-(\w+)\.history", status.reason)[:1]
+            for key in [key for key in world.storage.objects if re.search(f"wal/.*{''.join(prefix)}", key)]:
+                del world.storage.objects[key]
         elif "timeline-retire" in remedy:
             for timeline in remedy.split(f"--repo {world.location} ")[1].split():
                 retire.retire(world.direct()[1], timeline, world.clock.wall_ns(), status["timeline"])

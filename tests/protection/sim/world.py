@@ -40,6 +40,13 @@ HANG_S = 25.0
 TABLE = "t"
 
 
+class Unversioned(MemoryBackend):
+    """A listing does not show that a file has changed, as with bits that rot on a disk."""
+
+    def _entry(self, full):
+        return super()._entry(full)._replace(version="")
+
+
 class Link:
     """The way to the repository, as the pace of the threads that use it. During a blackout, calls hang."""
 
@@ -102,6 +109,7 @@ class World:
         random = self.random
         self.key_file = key_file
         self.capabilities = random.choice((OBJECT_STORE, FILE_SYSTEM))
+        self.backend_type = random.choice((MemoryBackend, Unversioned))
         self.storages = {}
         self.location = self.new_repository()
         self.link = Link(random.choice((0.005, 0.15)))
@@ -154,7 +162,7 @@ class World:
         """With a view of each repository, also of the one that an operator may set up later."""
         backends = Backends(disk, self.random.randbytes(8))
         for location, storage in (storages or self.storages).items():
-            backends.mount(MemoryBackend(location, storage, self.capabilities))
+            backends.mount(self.backend_type(location, storage, self.capabilities))
         return backends
 
     def file_env(self, disk, storages=None):
