@@ -1,6 +1,6 @@
 # For `rule_files:` in prometheus.yml. The rules are for one cluster of three nodes with the job `neumann` (scrape.yml).
 #
-# critical: acknowledged writes may be lost, or clients are refused, and it does not pass by itself.
+# critical: acknowledged writes may be lost, or clients are refused, and it does not resolve itself.
 # warning: one more failure would be critical.
 # Each description ends with the section of docs/runbook.md that helps.
 groups:
@@ -14,8 +14,8 @@ groups:
         annotations:
           summary: No node leads, so nothing is written
           description: >-
-            Start the nodes that are down: two of three lead again by themselves. Where the disks of two are
-            gone, one goes on alone. Runbook: "A majority is lost".
+            Start the nodes that are down: two of three elect a leader again. Where the disks of two are
+            gone, one can continue alone. Runbook: "A majority is lost".
       - alert: NeumannNotServing
         expr: neumann_serving == 0
         for: 2m
@@ -37,9 +37,9 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           description: >-
-            `systemctl status neumann` there: the last line says why it ended, and what to do. 5 is damage, or a
+            `systemctl status neumann` there: the last line says why it ended, and what to do. 5 is corruption, or a
             replica that differs from the others. Runbook: "Corrupt files". A node that lost its
             disk is started with an empty one. Runbook: "One disk is lost".
       - alert: NeumannVotersMissing
@@ -88,7 +88,7 @@ groups:
         annotations:
           summary: "The oldest write that the archive lacks is {{ $value | humanizeDuration }} old"
           description: >-
-            With all nodes so much would be lost. `neumann-admin cluster-status` says what fails.
+            Losing all nodes would lose that much. `neumann-admin status` shows what fails.
             Runbook: "The archive fails".
       - alert: NeumannArchiveUnknown
         expr: absent(neumann_archive_lag_seconds)
@@ -97,7 +97,7 @@ groups:
         annotations:
           summary: No node tells how far the archive reaches
           description: >-
-            No member answers, or Prometheus does not reach it. `neumann-admin cluster-status` on a node.
+            No member responds, or Prometheus does not reach it. `neumann-admin cluster-status` on a node.
             Runbook: "The archive fails".
       - alert: NeumannArchiveBroken
         expr: max(neumann_archive_broken) > 0
@@ -145,10 +145,10 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.peer }} is {{ $value | humanizeDuration }} off"
           description: >-
-            A recovery to a time is as sharp as the leader's clock was: mend its time service. Runbook:
+            A recovery to a time is only as precise as the leader's clock: fix its time service. Runbook:
             "Restore to a point in time".
 
-      # --- damage --------------------------------------------------------------------------------
+      # --- corruption ----------------------------------------------------------------------------
       # `increase` misses the first count of a label, because the series begins with it. Hence the second half.
       - alert: NeumannDamageNotMended
         expr: >-
@@ -158,7 +158,7 @@ groups:
         for: 0m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: a damaged {{ $labels.kind }} that no peer could mend"
+          summary: "{{ $labels.instance }}: a corrupt {{ $labels.kind }} that no peer could repair"
           description: >-
             Reads of it are refused. `neumann-admin verify-checksums` there names the file; when the others
             have it, `neumann-admin rejoin`. Runbook: "Corrupt files".
@@ -170,9 +170,9 @@ groups:
         for: 0m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: a damaged {{ $labels.kind }}, {{ $labels.outcome }}"
+          summary: "{{ $labels.instance }}: a corrupt {{ $labels.kind }}, {{ $labels.outcome }}"
           description: >-
-            Nothing is lost, and this disk damages files: replace it. Runbook: "Corrupt files",
+            Nothing is lost, and this disk corrupts files: replace it. Runbook: "Corrupt files",
             "One disk is lost".
       - alert: NeumannVotingFloor
         expr: neumann_voting_floor > 0
@@ -190,7 +190,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not read all its files for more than a day"
           description: >-
-            It does so every hour, no faster than `[store] scrub_bytes_per_s`: is that enough, and not 0?
+            A pass starts every hour and reads no faster than `[store] scrub_bytes_per_s`: is that enough, and not 0?
             Runbook: "Corrupt files".
       - alert: NeumannTimelineConflict
         expr: max(neumann_timeline_conflict) > 0
@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: A node of another timeline of this cluster talks to this one
           description: >-
-            A node that missed a restore. `/health` of both says which timeline goes on, and what to do.
+            A node that missed a restore. `/health` of both says which timeline continues, and what to do.
             Runbook: "An old node comes back".
 
       # --- disk space ----------------------------------------------------------------------------
@@ -208,10 +208,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: too little room on its disk"
+          summary: "{{ $labels.instance }} refuses writes: too little disk space"
           description: >-
-            Writes go on by themselves when there is room. Look at what was set aside (`neumann-admin
-            aside-list`), and whether the archive stands still, which keeps the log. Runbook:
+            Writes resume when there is disk space. Look at what was set aside (`neumann-admin
+            aside-list`), and whether the archive is stalled, which keeps the log. Runbook:
             "The archive fails".
       - alert: NeumannDiskFills
         expr: predict_linear(neumann_disk_free_bytes[6h], 24 * 3600) < 256 * 1024 * 1024

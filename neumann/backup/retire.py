@@ -25,7 +25,7 @@ from neumann.recovery.catalog import Catalog
 
 def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
     """Retire the timeline with this id or prefix. Refuses the `running` one, and the last one left."""
-    catalog = full_catalog(repository)
+    catalog = _catalog(repository)
     timeline = timelines.find_timeline(catalog.histories, wanted).timeline
     if str(timeline) == running:
         raise RefusedByState(
@@ -40,7 +40,7 @@ def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str =
 
 def reinstate(repository: RepositoryFiles, wanted: str) -> Timeline:
     """Undo `retire`."""
-    timeline = timelines.find_timeline(full_catalog(repository).histories, wanted).timeline
+    timeline = timelines.find_timeline(_catalog(repository).histories, wanted).timeline
     repository.remove(_marker(timeline))
     return timeline
 
@@ -90,8 +90,7 @@ def _highest_history(repository: RepositoryFiles) -> list[History]:
     return []
 
 
-def full_catalog(repository: RepositoryFiles) -> Catalog:
-    """The log, with the histories that only backups have."""
+def _catalog(repository: RepositoryFiles) -> Catalog:
     catalog = open_log(repository)
     for backup in repository.backups(with_records=False):
         if backup.manifest is not None:
