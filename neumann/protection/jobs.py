@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup import expire, listing, retire, take, verify
+from neumann.backup.known_log import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.config import BackupConfig, Config
@@ -26,7 +27,7 @@ from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.protection.calls import storage_error
 from neumann.recovery.coverage import Archived, ClusterView
-from neumann.recovery.path import latest_history
+from neumann.recovery.path import latest_history, snapshots_in
 from neumann.runtime import file_env
 
 if TYPE_CHECKING:  # a worker does not load the node
@@ -92,7 +93,9 @@ class FindConflict:
     def run(self, repository: RepositoryFiles, env: Env) -> Problem | None:
         if (conflict := retire.latest_conflict(repository, self.timeline)) is not None:
             return Problem("timeline", conflict.message, conflict.remedy)
-        catalog = retire.full_catalog(repository)
+        catalog = open_log(repository)
+        for snapshot in snapshots_in(repository.files, repository.snapshots)[0]:
+            catalog.add_history(snapshot.manifest.history)
         try:
             latest_history(catalog)
         except (ArchiveGap, Corrupt, WrongHistory) as error:

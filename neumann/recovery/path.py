@@ -222,7 +222,11 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
     """The line of history that the target is on: the one that a person named, or that the rule gives."""
     if timeline:
         return timelines.find_timeline(catalog.histories, timeline)
-    orphans = {t for t in catalog.timelines if t not in catalog.histories and catalog.last_to_begin(t)}
+    orphans = {
+        t
+        for t in {*catalog.timelines} - catalog.histories.keys() - catalog.retired
+        if catalog.last_to_begin(t)
+    }
     if orphans:
         damaged = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
         if damaged:
