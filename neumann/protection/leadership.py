@@ -138,12 +138,13 @@ class Leadership:
         """Before a shutdown: wait until the repository can restore what is committed, or a step fails. A
         single node also takes an overdue backup, because it may never run for longer."""
         through, self.stream.is_hurried = self.replica.raft.commit_index, True
-        is_alone = len(self.replica.raft.voters) == 1
+        is_alone, was_due = len(self.replica.raft.voters) == 1, False
         while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
             view = self._watch.view
             if view is not None and self.stream.index >= through and not self.stream.garbage:
                 is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
-                if view.fault or not (is_due or self._damage(view)):
+                was_due |= is_due
+                if view.fault or not (is_due or (was_due and self._steps) or self._damage(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
 
@@ -217,7 +218,16 @@ class Leadership:
             return "verify", lambda: self._verify(base.backup)
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
-        if self._damage(view) or self._is_requested or self._is_backup_due(view):
+        is_needed = self._damage(view) or self._is_requested
+        if (
+            not is_needed
+            and base is not None
+            and self._is_backup_due(view)
+            and self._lacks_only_a_check(view)
+        ):
+            self._steps = [("expire", base.backup)]
+            return "verify", lambda: self._verify(base.backup)
+        if is_needed or self._is_backup_due(view):
             return "backup", self._back_up
         if self._steps:
             return "expire", self._expire
@@ -270,6 +280,13 @@ class Leadership:
         return min(ages, default=config.backup_every) >= config.backup_every or (
             0 < config.backup_log_bytes < view.findings.log_bytes
         )
+
+    def _lacks_only_a_check(self, view: View) -> bool:
+        """Whether the newest backup is recent but unverified, as after a restart in between."""
+        base = view.findings.base
+        if base is None or not base.backup or view.findings.last_check(base.backup) is not None:
+            return False
+        return 0 <= (self._clock.wall_ns() - base.time_ns) / 1e9 < self._node.config.backup.backup_every
 
     def _verified_ages_s(self, view: View) -> list[float]:
         """The age of the newest verified backup, by each clock that can tell. After a clock was wrong, the

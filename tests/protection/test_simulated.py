@@ -201,6 +201,19 @@ async def test_files_of_an_unknown_timeline_make_latest_fail_and_the_cluster_deg
 
 
 @simulated
+async def test_a_retired_timeline_needs_no_history_file(it):
+    storage = await it.start(backup_every=0)
+    await it.segments(1)
+    await it.staging()
+    await it.heals()
+    [history] = [key for key in it.keys(".history") if key.startswith("wal/00000002")]
+    for key in [history, *it.keys("manifest")]:
+        del storage.objects[key]
+    it.needs_operator = False
+    await it.heals()
+
+
+@simulated
 async def test_a_directory_without_its_history_file_gets_nothing_until_it_is_back(it):
     storage = await it.start(FILE_SYSTEM, backup_every=15.0)
     await it.segments(1)
@@ -286,6 +299,26 @@ async def test_the_listing_of_a_large_repository_is_cheap_and_shows_a_new_pin(it
     manage.pin(it.world.direct()[1], newest["id"])
     await asyncio.sleep(6)
     assert (await host.process.call(listings.read()))["backups"][0]["pinned"]
+
+
+@simulated
+async def test_a_recent_unverified_backup_is_verified_and_not_taken_again(it):
+    storage = await it.start()
+    [check], backups = [key for key in storage.objects if "/check/" in key], it.keys("manifest")
+    del storage.objects[check]
+    await asyncio.sleep(20)
+    assert it.keys("manifest") == backups and (await it.ask()).protection.last_verification.error == ""
+
+
+@simulated
+async def test_a_node_that_never_runs_for_long_takes_an_overdue_backup_at_shutdown(it):
+    await it.start()
+    [host] = it.world.hosts
+    await host.stop()
+    it.world.clock.skew_ns += 2 * DAY_S * 10**9
+    await host.boot()
+    await host.stop()
+    assert len(it.keys("manifest")) == len(read_checks(it.world.direct()[1])) == 2
 
 
 @simulated
