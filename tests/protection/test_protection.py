@@ -20,6 +20,7 @@ from neumann.format.status import Status
 from neumann.protection import Protection
 from tests.node.nodes import config_of, one_node, until
 from tests.procedures.cluster import Cluster, Member
+from tests.protection import PROTECTION_METRICS
 from tests.protection.losses import Disasters, environment, is_protected, place
 
 REPLAY = ("wal-replay", "--until", "latest", "--yes")
@@ -110,6 +111,7 @@ async def test_a_repository_inside_the_data_directory_is_degraded(tmp_path):
     async with one_node(config) as node:
         Protection(node).start()
         await until(lambda: "location" in node.gauges().get("protection_problem", ()), "the problem")
+        assert node.gauges().keys() >= PROTECTION_METRICS
         status = Status(await node.status())
     assert status.verdict == "DEGRADED" and status.remedy == status.protection.problems[0].remedy
 

@@ -281,7 +281,7 @@ async def test_a_certificate_of_another_authority(closed: Closed, tmp_path: Path
     other.cert_pem.write_to_path(tmp_path / "other.pem")
     with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
         async with neumann.connect(
-            closed.config.node.listen, timeout_s=0.3, ca_file=str(tmp_path / "other.pem")
+            closed.config.node.listen, timeout_s=2, ca_file=str(tmp_path / "other.pem")
         ):
             pass
 

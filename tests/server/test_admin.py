@@ -21,6 +21,7 @@ from neumann.server.access import Access
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.reload import Reload
 from neumann.upkeep.metrics import usage_of
+from tests.protection import PROTECTION_METRICS
 from tests.server.conftest import Web, serving
 
 
@@ -138,10 +139,11 @@ async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     """Bug: the table and the reference listed seven metrics that no node exported."""
     await web.ask("GET", "/admin/stats")
     of_faces = {"build_info", "http_requests_total", "http_request_seconds"}
-    assert set(web.node.gauges()) | set(Access().gauges()) | of_faces == set(METRICS)
+    of_protect = PROTECTION_METRICS  # only with `protect`, where its own test looks for them
+    assert set(web.node.gauges()) | set(Access().gauges()) | of_faces | of_protect == set(METRICS)
     text = (await web.ask("GET", "/metrics")).body
     for name, spec in METRICS.items():
-        assert spec.labels or f"\n{PREFIX}{name}" in text, name
+        assert spec.labels or name in of_protect or f"\n{PREFIX}{name}" in text, name
     assert any(web.node.host.metrics.loop_stall_seconds.buckets)
     await web.ask("POST", "/admin/snapshot")
     usage = usage_of(web.node.env.disk, web.node.paths)
