@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from neumann.backends.router import Backends
 from neumann.backup.create import remove_leftovers
 from neumann.backup.repository import BEGUN, CLUSTER, CONDEMNED, RepositoryFiles
 from neumann.env.disk import RealDisk
+from neumann.errors import ArchiveGap
 from tests import distant
 from tests.cli.conftest import Admin, Server, run_admin
 from tests.procedures.cluster import BIN, Cluster
@@ -109,7 +111,10 @@ def test_a_condemned_table_gets_a_copy_of_its_own(
         repository.remove(path)
     newest, before = repository.backups()
     assert newest.is_complete and not before.is_complete
-    assert typed("backup-verify", newest.id, "--repo", place).code == 0
+    verified = typed("backup-verify", newest.id, "--repo", place, "--format", "json").json
+    assert verified["rows"] == 20_000 and [before.id in one["error"] for one in verified["problems"]] == [
+        True
+    ]
 
 
 def test_without_a_majority_the_newest_backup_is_named(tmp_path: Path) -> None:
@@ -144,4 +149,12 @@ def test_a_table_that_was_found_damaged_is_brought_again(
     assert again.code == 0 and again.json["moved_bytes"] >= len(data), again
     assert typed("backup-verify", "--repo", tmp_path).code == 0
     assert typed(*create).json["moved_bytes"] < len(data)
+    assert typed("backup-verify", "--repo", tmp_path).code == 0
+
+
+def test_a_log_that_ends_before_the_backup_is_reported(server: Server, typed: Admin, tmp_path: Path) -> None:
+    assert typed("archive-flush").code == 0
+    shutil.copytree(server.archive, tmp_path / "wal")
+    assert typed("put", "rows", "000002", '"not in that log"').code == 0
+    assert typed("backup-create", "--repo", tmp_path).code == ArchiveGap.exit_code
     assert typed("backup-verify", "--repo", tmp_path).code == 0

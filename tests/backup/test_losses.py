@@ -97,3 +97,12 @@ def test_what_latest_needs_fails_until_a_newer_backup_exists(months, part):
     repo.verify("restore")  # the lost end is a gap now, which is new
     report = repo.verify("restore")
     assert report.ok and report.known_losses and repo.list().backups[0].verified
+
+
+@pytest.mark.parametrize("pattern", ["records/log/extent.json", "wal/*.history"])
+@pytest.mark.parametrize("harm", [flip, lambda path: path.write_bytes(b"")], ids=["flipped", "empty"])
+def test_what_an_operator_can_repair_never_becomes_a_known_loss(months, pattern, harm):
+    harm(next(months.path.glob(pattern)))
+    for _ in range(2):
+        report = Repository(months.path).verify()
+        assert report.problems and not report.known_losses

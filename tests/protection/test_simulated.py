@@ -369,3 +369,52 @@ async def test_the_result_of_an_operators_check_appears_in_the_status(it):
     assert verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
     checked_ns = it.world.clock.wall_ns()
     assert (await it.ask()).protection.last_verification.time_ns == checked_ns
+
+
+@simulated
+async def test_the_leader_expires_with_the_configured_limits(it):
+    await it.start(keep_snapshot_days=1, keep_full_days=1, keep_weekly_days=1)
+    for _ in range(7):
+        await it.world.write()
+        it.world.clock.skew_ns += DAY_S * 10**9
+        it.world.clock.slept_ns += DAY_S * 10**9
+        await asyncio.sleep(20)
+    assert 2 <= len(it.keys("manifest")) <= 4
+
+
+@simulated
+async def test_a_backup_that_lacks_one_of_its_table_files_is_not_a_base(it):
+    storage = await it.start()
+    for _ in range(2):
+        await it.world.write()
+        await it.world.leader().process.call(it.world.leader().node.admin.run("backup_now"))
+        await asyncio.sleep(20)
+    newest = it.world.direct()[1].find("latest")
+    assert len(newest.tables) > 1
+    del storage.objects[f"tables/{min(newest.tables)}"]
+    await it.heals()
+    protection = (await it.ask()).protection
+    assert it.world.direct()[1].find(protection.last_backup.backup).is_complete
+
+
+@BOTH
+@simulated
+async def test_a_copy_with_a_log_of_the_same_length_does_not_continue_the_original(it, kind):
+    storage = await it.start(kind)
+    [original] = it.world.hosts
+    disk = original.disk.fork().kill()
+    original.crash(loses_power=False)
+    await original.boot()
+    await asyncio.sleep(10)
+    await it.world.write()
+    await asyncio.sleep(2)
+    original.crash(loses_power=False)
+    before, storage.is_down = dict(storage.objects), True
+    original.disk = disk
+    await original.boot()
+    await asyncio.sleep(5)
+    for _ in range(10):
+        await it.world.write()
+    storage.is_down = False
+    await asyncio.sleep(30)
+    assert (await it.ask()).protection.broken and storage.objects == before

@@ -1,0 +1,157 @@
+"""Boundary cases of retention, copying and taking backups, on a repository in memory where possible."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from neumann.backup import guard, inventory, manage
+from neumann.backup.copy import copy
+from neumann.backup.create import remove_leftovers
+from neumann.backup.expire import expire
+from neumann.backup.integrity import read_backup
+from neumann.backup.policy import Keep
+from neumann.backup.repository import BACKUP, BEGUN, CHECK
+from neumann.config import BackupConfig
+from neumann.errors import Corrupt
+from neumann.snapshot.segment_file import whole_frames
+from tests.backup.months import DAY, Months, in_memory
+from tests.recovery.world import SECOND, T0, segment_files
+
+HOUR = 3600 * SECOND
+KEEP = Keep(1, 1, 1)
+
+
+@pytest.fixture
+def months(tmp_path):
+    made = Months(tmp_path / "cluster")
+    made.pass_days(5)
+    return made
+
+
+@pytest.fixture
+def offsite(months, tmp_path):
+    (tmp_path / "offsite").mkdir()
+    target = months.repository(tmp_path / "offsite")
+    copy(months.repository(), target, lambda: T0)
+    return target
+
+
+def expire_twice(repository, keep=KEEP, first_ns=T0):
+    for now_ns in (first_ns, first_ns + HOUR):
+        expire(repository, keep, lambda at=now_ns: at, confirm=True)
+    return [backup.id for backup in repository.backups()]
+
+
+def test_a_pin_keeps_an_unverified_backup(months):
+    repository = months.repository()
+    oldest = repository.backups()[-1].id
+    repository.remove_record(CHECK, repository.record_names(CHECK)[0])
+    manage.pin(repository, oldest)
+    left = expire_twice(repository)
+    assert oldest in left and len(left) < 5
+
+
+def test_the_log_is_kept_from_the_start_if_no_earlier_backup_is_verified(months):
+    repository, log = months.repository(), segment_files(f"{months.path}/wal")
+    for name in repository.record_names(CHECK)[:-1]:
+        repository.remove_record(CHECK, name)
+    assert len(expire_twice(repository)) < 5 and segment_files(f"{months.path}/wal") == log
+
+
+def test_keep_min_keeps_that_many_verified_backups(months):
+    assert len(expire_twice(months.repository(), KEEP._replace(least=4))) == 4
+
+
+def test_fewer_days_apply_to_all_backups(months):
+    keep = Keep.of(BackupConfig(keep_weekly_days=1), days=1)
+    assert len(expire_twice(months.repository(), keep)) == 3  # two, and the base of the first day
+
+
+def test_a_pin_during_the_deleting_run_keeps_the_backup(months):
+    storage, repository = in_memory(months)
+    oldest = repository.backups()[-1].id
+    expire(repository, KEEP, lambda: T0, confirm=True)
+
+    def pin_once_the_run_has_decided(operation, key):
+        if operation == "put" and "condemned" in key:
+            storage.on_request = None
+            manage.pin(repository, oldest)
+
+    storage.on_request = pin_once_the_run_has_decided
+    assert expire(repository, KEEP, lambda: T0 + HOUR, confirm=True).deleted
+    assert repository.find(oldest).is_complete
+
+
+def test_the_table_files_of_a_running_backup_are_kept_for_a_day(months):
+    _, repository = in_memory(months)
+    [table] = repository.backups()[-1].tables
+    repository.write_record(BEGUN, "99-1.00", {"begun_ns": T0, "tables": [table]})
+    expire_twice(repository, first_ns=T0 + DAY - 2 * HOUR)
+    assert repository.backend.exists(f"tables/{table}")
+    expire_twice(repository, first_ns=T0 + DAY)
+    assert not repository.backend.exists(f"tables/{table}")
+
+
+def test_no_shared_table_file_is_deleted_while_a_manifest_is_unreadable(months):
+    storage, repository = in_memory(months)
+    tables = repository.backend.list("tables")
+    storage.corrupt(f"snapshots/{repository.backups()[0].id}/manifest")
+    assert len(expire_twice(repository)) < 5
+    assert repository.backend.list("tables") == tables
+
+
+def test_a_segment_ends_just_before_the_next_one(months):
+    segments = inventory.take(months.repository()).facts.segments
+    assert [one.last_index + 1 for one in segments[:-1]] == [one.first_index for one in segments[1:]]
+
+
+def test_a_writer_killed_after_its_manifest_keeps_its_backup(months):
+    repository = months.repository()
+    before = repository.backups()
+    repository.write_record(BEGUN, f"{before[0].id}.00", {"begun_ns": T0, "tables": []})
+    assert remove_leftovers(repository, T0 + DAY) == []
+    assert repository.backups() == before and not repository.record_names(BEGUN)
+
+
+def test_a_copy_extends_a_pin(months, offsite):
+    source = months.repository()
+    for until_ns in (T0 + DAY, T0 + 2 * DAY):
+        pinned = manage.pin(source, "latest", until_ns)
+        copy(source, offsite, lambda: T0)
+        assert inventory.read_pins(offsite) == {pinned.id: until_ns}
+
+
+def test_a_copy_replaces_a_truncated_segment(months, offsite):
+    segment = segment_files(f"{months.path}/wal")[1]
+    offsite.write(f"wal/{segment.name}", segment.read_bytes()[:-9])
+    assert copy(months.repository(), offsite, lambda: T0).log_files == (segment.name,)
+    assert offsite.read(f"wal/{segment.name}") == segment.read_bytes()
+
+
+def test_a_copy_keeps_a_partial_segment_that_the_source_has_lost(months, offsite):
+    months.cluster.put("k", 1)
+    months.cluster.seal()
+    *_, before, last = segment_files(f"{months.path}/wal")
+    part = last.read_bytes()[: whole_frames(last.read_bytes()[:-1], "").bytes]
+    last.unlink()
+    offsite.write(f"wal/{last.name}.part", part)
+    offsite.remove(f"wal/{before.name}")
+    assert copy(months.repository(), offsite, lambda: T0).log_files == (before.name,)
+    assert offsite.read(f"wal/{last.name}.part") == part
+
+
+def test_a_backup_with_the_right_row_count_and_another_digest_is_corrupt(months):
+    repository = months.repository()
+    newest = repository.find("latest")
+    rows = read_backup(repository, newest).rows
+    repository.write_record(BACKUP, newest.id, {"rows": rows, "content_digest": "00" * 32})
+    with pytest.raises(Corrupt):
+        read_backup(repository, repository.find("latest"))
+
+
+def test_a_writer_that_has_dropped_the_archived_log_is_admitted(months):
+    writer = SimpleNamespace(has_log_point=lambda point: None)
+    guard.admit(months.repository(), months.cluster.manifest, writer, protect="", init=True)
+    assert months.repository().backups()
