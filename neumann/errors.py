@@ -1,8 +1,8 @@
 """Every error that a caller can see, with its exit code and HTTP status. No other module defines either.
 
-`message` says what is wrong, where, and whose fault it is; `remedy` says what to do about it. `code` is the
-stable word in JSON answers and RPC errors. `code`, `exit_code` and `http_status` belong to the class, so one
-condition has the same numbers on every interface.
+`message` says what failed and where; `remedy` says how to fix it. `code` is the stable identifier in JSON
+responses and RPC errors. `code`, `exit_code` and `http_status` belong to the class, so one condition has the
+same numbers on every interface.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import ClassVar
 
 
 class NeumannError(Exception):
-    """Base of all errors that a caller may see. `detail` is small and fits into JSON; it may be empty."""
+    """Base of all errors that a caller may see. `detail` is small and JSON-serializable, or empty."""
 
     code: ClassVar[str] = "failed"
     exit_code: ClassVar[int] = 1
@@ -28,19 +28,19 @@ class NeumannError(Exception):
 
 
 class BadInput(NeumannError):
-    """The caller's fault: the request, flag, file or target is not valid. Nothing changed."""
+    """The request, flag, file or target is invalid. Nothing was changed."""
 
     code, exit_code, http_status = "bad_input", 2, 400
 
 
 class ConfigError(BadInput):
-    """The configuration is not valid: an unknown key, a wrong type, or values that contradict each other."""
+    """The configuration is invalid: an unknown key, a wrong type, or conflicting values."""
 
     code = "bad_config"
 
 
 class WrongKey(BadInput):
-    """The encryption key is missing or does not fit the repository. Nothing was changed."""
+    """The encryption key is missing or does not match the repository. Nothing was changed."""
 
     code = "wrong_key"
 
@@ -52,13 +52,13 @@ class TooLarge(BadInput):
 
 
 class Unauthorized(NeumannError):
-    """The request has no token, or none that this node knows."""
+    """The request has no token, or an unknown one."""
 
     code, exit_code, http_status = "unauthorized", 2, 401
 
 
 class Forbidden(Unauthorized):
-    """The caller may not do this: its token has another role, or it is a web page of another origin."""
+    """Permission denied: the token lacks the required role, or the request is cross-origin."""
 
     code, http_status = "forbidden", 403
 
@@ -89,25 +89,25 @@ class ConditionFailed(NeumannError):
 
 
 class Unavailable(NeumannError):
-    """Not done because of a passing fault: no leader, a node still starting, a peer away. Try again."""
+    """A transient error: no leader, a node still starting, or an unreachable peer. Not applied; retry."""
 
     code, exit_code, http_status = "unavailable", 8, 503
 
 
 class NotLeader(Unavailable):
-    """This node can't do it, but another can; `detail` has `leader` and `address` if they are known."""
+    """This request needs the leader. `detail` has `leader` and `address` if they are known."""
 
     code = "not_leader"
 
 
 class BackPressure(Unavailable):
-    """More work is outstanding than the limits allow. Not done; slow down and try again."""
+    """Too many requests are in flight. Not applied; back off and retry."""
 
     code, http_status = "back_pressure", 429
 
 
 class DiskFull(Unavailable):
-    """Too little free space to write safely. Not done; writing resumes by itself once there is space."""
+    """Not enough disk space. Not applied; writes resume automatically once space is freed."""
 
     code = "disk_full"
 
@@ -117,26 +117,25 @@ class AccessDenied(Unavailable):
 
 
 class OutcomeUnknown(NeumannError):
-    """The operation started, but its end was not seen: it may or may not take effect."""
+    """The operation started, but no result was received: it may or may not take effect."""
 
     code, exit_code, http_status = "outcome_unknown", 8, 504
 
 
 class SessionExpired(OutcomeUnknown):
-    """The client's session, or this serial in it, is forgotten. Nothing was done now; whether an earlier try
-    took effect is unknown."""
+    """The client's session or serial has expired. Not applied now; an earlier attempt may have been."""
 
     code, exit_code, http_status = "session_expired", 9, 409
 
 
 class Paused(NeumannError):
-    """An operator paused writes. Not done; `detail` has `until` if it is known."""
+    """An operator paused writes. Not applied; `detail` has `until` if it is known."""
 
     code, exit_code, http_status = "paused", 9, 503
 
 
 class RefusedByState(NeumannError):
-    """The request does not fit the current state; the message names both."""
+    """The request is not allowed in the current state; the message names both."""
 
     code, exit_code, http_status = "refused", 9, 409
 
@@ -148,7 +147,7 @@ class ColdObject(RefusedByState):
 
 
 class InUse(NeumannError):
-    """A lock, a port or a running cluster is in the way."""
+    """A lock or a port is in use, or the cluster is still running."""
 
     code, exit_code, http_status = "in_use", 7, 409
 
@@ -160,7 +159,7 @@ class LockTimeout(InUse, TimeoutError):
 
 
 class WrongHistory(NeumannError):
-    """Files or nodes belong to another cluster or timeline (R11); the message names both and the remedy."""
+    """Files or nodes belong to another cluster or timeline; the message names both and the remedy."""
 
     code, exit_code, http_status = "wrong_history", 6, 409
 
@@ -184,25 +183,25 @@ class ArchiveGap(NeumannError):
 
 
 class Corrupt(NeumannError):
-    """Bytes that were durable have changed. They are never cut off and never served (R8)."""
+    """Durable data is corrupt. It is never silently truncated and never served."""
 
     code, exit_code, http_status = "corrupt", 5, 503
 
 
 class FormatTooNew(NeumannError):
-    """A later release wrote this, and this one can't read it; the message names the release to use."""
+    """The data was written by a newer release; the message names the release to use."""
 
     code, exit_code, http_status = "format_too_new", 6, 409
 
 
 class StorageFailed(NeumannError):
-    """A write or fsync failed. That is final for this log: the node stops and does not retry (R9)."""
+    """A write or fsync failed. This is fatal: the node stops and does not retry."""
 
     code, exit_code, http_status = "storage_failed", 1, 500
 
 
 def all_error_classes() -> dict[str, type[NeumannError]]:
-    """`code` -> class, to turn an answer from the wire back into its exception."""
+    """`code` -> class, to turn an error response back into its exception."""
     found: dict[str, type[NeumannError]] = {}
     queue: list[type[NeumannError]] = [NeumannError]
     while queue:

@@ -46,7 +46,7 @@ from neumann.recovery.targets import parse_time
 @verb("wal-list")
 @archive_options
 def wal_list(call: Call, archive: ArchiveOptions) -> None:
-    """Print what an archive covers, from its headers: what can be restored, restore points, gaps."""
+    """Show what an archive covers: restorable windows, restore points and gaps. Reads only headers."""
     with _checked(call, archive, Scope(log="headers", cluster=True, may_be_empty=True)) as (report, log):
         body = survey_facts(log, report.problems)
     lines = _survey_lines(log, body) or ["the archive is empty"]
@@ -57,14 +57,14 @@ def wal_list(call: Call, archive: ArchiveOptions) -> None:
 @archive_options
 @click.option("--since", metavar="TIME", help="Read only the headers of files that end before this time.")
 def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
-    """Read every byte of an archived log.
+    """Read and verify every byte of the archived log.
 
-    Exits 4 for a gap, 5 for damage, 6 for files of another cluster, and 10 if there is no archive. With
-    --repo or --snapshot-dir it also checks that the end of the log can be restored. If not, it exits 4 if a
-    part between the newest snapshot and the log is missing, and 3 if there is no snapshot to begin with.
+    Exits 4 for a gap, 5 for corruption, 6 for files of another cluster, and 10 if there is no archive. With
+    --repo or --snapshot-dir it also checks that the end of the log can be restored: it exits 4 if log is
+    missing after the newest snapshot, and 3 if there is no base snapshot.
 
-    It also compares with what the configured node knows: it exits 4 if a new machine could not restore from
-    there all that the cluster has archived, and 6 if the archive has other rows or is another cluster's.
+    It also queries the configured node: it exits 4 if the repository alone cannot restore everything that the
+    cluster has archived, and 6 if it holds different rows or belongs to another cluster.
     """
     with _checked(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0)) as (report, log):
         body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
@@ -135,7 +135,11 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
 @click.option("--from", "since", metavar="TIME", help='Only from this time on, such as "1 hour ago".')
 @click.option("--to", "until", metavar="TIME", help="Only up to this time.")
 @click.option(
-    "--limit", type=click.IntRange(1), default=100, metavar="N", help="At most so many entries. Default: 100."
+    "--limit",
+    type=click.IntRange(1),
+    default=100,
+    metavar="N",
+    help="Maximum number of entries. Default: 100.",
 )
 def wal_search(
     call: Call,
@@ -211,18 +215,17 @@ def archive_flush(call: Call) -> None:
 
 @verb("archive-check")
 @archive_options
-@click.option("--begin", is_flag=True, help="Start archiving in a cluster that --as-new-cluster has made.")
+@click.option("--begin", is_flag=True, help="Start archiving in a cluster created with --as-new-cluster.")
 def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
-    """Prove that archiving works: name a restore point, seal the log, and wait until it is archived.
+    """Test archiving: create a restore point, seal the log, and wait until it is archived.
 
-    With --wal-dir or --repo it also reads the file back from there, to the last byte. It exits 4 if the file
-    is missing and 5 if it is damaged. It also exits 4 if a new machine could not restore to that point from
-    this place alone. Without them it trusts the exit code of archive_command. With `protect`, it first tries
-    every operation on the repository with your credentials, and names a missing permission.
+    With --wal-dir or --repo it also reads the file back. It exits 4 if the file is missing or the repository
+    alone cannot restore that point, and 5 if the file is corrupt. Without them it trusts the exit code of
+    archive_command. With `protect`, it first tries every operation on the repository with your credentials,
+    and reports missing permissions.
 
-    A cluster that wal-replay --as-new-cluster has made archives nothing until you give --begin once.
-    Configure a new place for its archive first. If the place belongs to another cluster, this exits 6 and
-    begins nothing.
+    A cluster created by wal-replay --as-new-cluster archives nothing until you pass --begin once. Configure a
+    new repository for it first. If the repository belongs to another cluster, this exits 6.
     """
     named = bool(configured_repo(call, archive) or archive.wal_dir)
     found, window = None, None
@@ -271,12 +274,12 @@ def _check_text(body: dict[str, Any]) -> str:
 
 
 @verb("archive-stop")
-@click.option("--reason", required=True, metavar="TEXT", help="Is written to the log.")
+@click.option("--reason", required=True, metavar="TEXT", help="Recorded in the log.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def archive_stop(call: Call, reason: str, yes: bool) -> None:
-    """End archiving with a named break. The log is then no longer kept for the archive.
+    """Stop archiving and record the gap. The log is then no longer retained for the archive.
 
-    The archive_command of every node must be empty. Before archive-stop, an empty one only pauses archiving.
+    Clear archive_command on every node first. Without archive-stop, that only pauses archiving.
     """
     if sys.stdin.isatty():
         call.confirm("What is written from now on can't be recovered from an archive. Go on?", yes)

@@ -23,7 +23,7 @@ _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @verb("aside-list")
 @_data_dir
 def aside_list(call: Call, data_dir: str | None) -> None:
-    """List old state that a restore, a rejoin or a repair has set aside. Only a person deletes it."""
+    """List old state that a restore, a rejoin or a repair has set aside. Never deleted automatically."""
     found = [a._asdict() for a in swap.list_aside(RealDisk(), call.data_dir(data_dir))]
     columns = ("id", "bytes", "holds", "path")
     rows = [[a["id"], output.size(a["bytes"]), " ".join(a["holds"]), a["path"]] for a in found]
@@ -37,8 +37,8 @@ def aside_list(call: Call, data_dir: str | None) -> None:
 def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> None:
     """Put back what was set aside as ID, and set the current state aside. Stop the server first.
 
-    If the node has gone on since a restore left that state, it becomes a new timeline, with this node as the
-    only voter. Stop the other nodes too, and type rejoin on each.
+    If the node has run since that state was set aside, it becomes a new timeline, with this node as the only
+    voter. Stop the other nodes too, and run rejoin on each.
     """
     disk, root = RealDisk(), call.data_dir(data_dir)
     found = swap.find_aside(disk, root, aside_id)
@@ -67,7 +67,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
 @_data_dir
 @_yes
 def aside_delete(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> None:
-    """Delete what was set aside as ID, for good."""
+    """Permanently delete the state that was set aside as ID."""
     disk, root = RealDisk(), call.data_dir(data_dir)
     found = swap.find_aside(disk, root, aside_id)
     call.confirm(f"Delete {found.path} ({output.size(found.bytes)}) for good?", yes)

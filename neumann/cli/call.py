@@ -184,7 +184,7 @@ _KEPT = "\0"
 _TIMEOUT = click.FloatRange(0, 3600, min_open=True)
 _FORMAT = click.Choice(["text", "json"])
 _COMMON: tuple[Callable[[Any], Any], ...] = (
-    click.option("--admin", metavar="URL", envvar="NEUMANN_ADMIN", help="The node to ask."),
+    click.option("--admin", metavar="URL", envvar="NEUMANN_ADMIN", help="The node to connect to."),
     click.option(
         "--config",
         "config_path",
@@ -214,7 +214,7 @@ key_option = click.option(
 
 
 _NODE_DIR = click.option(
-    "--data-dir", "node_dir", metavar="DIR", help="Ask the embedded store that runs in DIR."
+    "--data-dir", "node_dir", metavar="DIR", help="Connect to the embedded store that runs in DIR."
 )
 """For commands without a --data-dir of their own."""
 

@@ -47,7 +47,7 @@ def _write(path: str, text: str) -> None:
 
 @verb("member-list")
 def member_list(call: Call) -> None:
-    """List the members: role, address, how much of the log each has, and when it was last heard."""
+    """List the members: role, address, log position and last contact."""
     reply = call.node.get("/admin/members").body
     call.show(reply, lambda: _members_text(reply))
 
@@ -56,7 +56,7 @@ def member_list(call: Call) -> None:
 @click.argument("member", metavar="ID=HOST:PORT")
 @click.option("--learner", is_flag=True, help="Keep it a learner until member-promote.")
 def member_add(call: Call, member: str, learner: bool) -> None:
-    """Let a node join, also one that was removed. Start that node with the others in its `peers`."""
+    """Add a node, or re-add a removed one. Start that node with the others in its `peers`."""
     node_id, equals, address = member.partition("=")
     if not equals:
         raise BadInput(f"{member!r} is not ID=HOST:PORT", remedy="write it like n4=10.0.0.4:7878")
@@ -77,13 +77,13 @@ def member_promote(call: Call, node_id: str) -> None:
 @verb("member-remove")
 @click.argument("node_id", metavar="ID")
 def member_remove(call: Call, node_id: str) -> None:
-    """Remove a member, also the leader. Only member-add lets it join again."""
+    """Remove a member, even the leader. Only member-add lets it join again."""
     reply = call.node.request("DELETE", f"/admin/members/{quote(node_id, safe='')}").body
     call.show(reply, lambda: _members_text(reply))
 
 
 @verb("leader-transfer")
-@click.option("--to", required=True, metavar="ID", help="The voter that is to lead.")
+@click.option("--to", required=True, metavar="ID", help="The voter to become leader.")
 def leader_transfer(call: Call, to: str) -> None:
     """Make another voter the leader, and wait until it is."""
     reply = call.node.post("/admin/leader/transfer", {"to": to}).body
@@ -122,7 +122,7 @@ def position(line: dict[str, Any]) -> str:
 @verb("config-check")
 @click.argument("path", metavar="FILE")
 def config_check(call: Call, path: str) -> None:
-    """Check a configuration file as a start would, with the variables of this environment."""
+    """Validate a configuration file, including the overrides in this environment."""
     config = settings.read_config(path, {})
     from neumann.cli import security
 
@@ -138,9 +138,9 @@ def config_check(call: Call, path: str) -> None:
 
 @verb("reload")
 def reload(call: Call) -> None:
-    """Make the node read its configuration again. Prints what has changed, and what needs a restart.
+    """Reload the node's configuration. Prints what has changed, and what needs a restart.
 
-    A configuration that a start would refuse is refused, and changes nothing. SIGHUP does the same.
+    An invalid configuration is refused and changes nothing. SIGHUP also reloads.
     """
     reply = call.node.post("/admin/reload").body
     call.show(reply, lambda: _reload_text(reply))

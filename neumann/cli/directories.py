@@ -57,7 +57,7 @@ _TARGET_OPTIONS = (
         "--timeline",
         default="",
         metavar="T",
-        help="The timeline to follow, where history has branches or the archive has two clusters.",
+        help="The timeline to follow, if history has forked or the archive holds two clusters.",
     ),
 )
 _NODE_OPTIONS = (
@@ -252,7 +252,7 @@ if_log_end_option = click.option(
     "--if-log-end",
     type=click.IntRange(0),
     metavar="N",
-    help="Refuse if this node's log does not end at N. A remedy says it, in case it is typed too late.",
+    help="Abort unless the last log index is N. Guards against running outdated recovery instructions.",
 )
 
 

@@ -27,18 +27,18 @@ _CLOSE_DELAY_S = 5.0
     type=click.FloatRange(0),
     default=10.0,
     metavar="S",
-    help="Seconds between lines on the lag. 0: only at the end.",
+    help="Seconds between lag reports. 0: only at the end.",
 )
 @click.option("--once", is_flag=True, help="Write what is committed now, then exit. For a timer.")
 @key_option
 def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> None:
-    """Write the log to DEST as it commits, until it is interrupted.
+    """Stream the log to DEST as it commits, until interrupted.
 
-    If all nodes are lost, writes of less than a second are lost with them.
+    If all nodes are lost, less than a second of writes is lost.
 
-    DEST is a directory, HOST:PATH (ssh) or s3://BUCKET/PREFIX. The part that is not sealed yet is in .part
-    files, which wal-list and wal-replay can read. You may kill this command at any time and run it again,
-    and run it beside archive_command. Exits 4 if the nodes have dropped log that it has not written yet.
+    DEST is a directory, HOST:PATH (ssh) or s3://BUCKET/PREFIX. The unsealed end of the log is in .part files,
+    which wal-list and wal-replay can read. It is safe to kill and restart this command, and to run it
+    alongside archive_command. Exits 4 if the nodes have dropped log that it has not written yet.
     """
     cluster = call.node.get("/admin/status").body
     leader = cluster.get("leader")

@@ -39,9 +39,9 @@ from neumann.runtime import real_env
 
 @verb("init-cluster")
 @node_options
-@click.option("--bootstrap", is_flag=True, help="Required: confirms that a cluster begins here.")
+@click.option("--bootstrap", is_flag=True, help="Required: confirms that a new cluster starts here.")
 @click.option(
-    "--new-timeline", is_flag=True, help="Take a member's state too, if its majority is lost for good."
+    "--new-timeline", is_flag=True, help="Also adopt a member's state, after a permanent loss of quorum."
 )
 @click.option(
     "--snapshot", "snapshot_id", default="", metavar="ID", help="Adopt this snapshot instead of the newest."
@@ -57,7 +57,7 @@ def init_cluster(
     if_log_end: int | None,
     yes: bool,
 ) -> None:
-    """Begin a cluster with this node: adopt the data that lie here, or create an empty one."""
+    """Bootstrap a cluster from this node: adopt the data in its directory, or create an empty cluster."""
     if not bootstrap:
         raise BadInput("init-cluster begins a cluster with this node alone", remedy="say so with --bootstrap")
     place = find_node(call, node)
@@ -115,7 +115,7 @@ def next_steps(place: LocalNode) -> list[str]:
 @click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
-    """Set this node's state aside. It then joins its cluster as new, at once or at the next start.
+    """Set this node's state aside. It rejoins its cluster as a new member, now or at the next start.
 
     Refused if the cluster may need that state.
     """

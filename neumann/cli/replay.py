@@ -53,9 +53,9 @@ from neumann.runtime import file_env
 @click.option(
     "--as-new-cluster",
     is_flag=True,
-    help="Make a clone: a new cluster id, no peers, no archiving before archive-check --begin.",
+    help="Create a clone: a new cluster id, no peers, no archiving before archive-check --begin.",
 )
-@click.option("--delta", is_flag=True, help="Copy only the tables that the data directory lacks.")
+@click.option("--delta", is_flag=True, help="Copy only the table files that the data directory lacks.")
 @click.option("--start-paused", is_flag=True, help="Refuse writes until resume-writes, for at most 24 hours.")
 @click.option(
     "--jobs",
@@ -82,9 +82,9 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
 
     Stop the server first. The old state of the data directory goes to aside/.
 
-    Exits 0 if the target is reached, 3 if it is outside the archive, 4 for a gap, 5 for damage, 6 for
-    another cluster or timeline, 7 if the directory or the cluster is in use, 8 if a place can't be reached,
-    has no room or has changed meanwhile, 9 if the state forbids it, and 10 if a place is missing, or has no
+    Exits 0 if the target is reached, 3 if it is outside the archive, 4 for a gap, 5 for corruption, 6 for
+    another cluster or timeline, 7 if the directory or the cluster is in use, 8 if a location is unreachable,
+    full or was modified concurrently, 9 if the state forbids it, and 10 if a location is missing, or has no
     log although the log was archived.
     """
     request = _request(call, dry_run=dry_run, **given)

@@ -94,7 +94,7 @@ def parser() -> argparse.ArgumentParser:
         metavar="FILE",
         help=f"configuration file; default: NEUMANN_CONFIG, or {settings.DEFAULT_PATH}",
     )
-    parser.add_argument("--data-dir", metavar="DIR", help="directory of everything durable")
+    parser.add_argument("--data-dir", metavar="DIR", help="the data directory")
     parser.add_argument("--node-id", metavar="ID", help="this node's name in the cluster")
     parser.add_argument("--listen", metavar="H:P", help="address for clients and peers")
     parser.add_argument("--advertise", metavar="H:P", help="address that peers dial, if it is not --listen")
@@ -103,7 +103,9 @@ def parser() -> argparse.ArgumentParser:
         "--peer", metavar="ID=H:P", action="append", help="a node of the cluster; once for each node"
     )
     parser.add_argument(
-        "--bootstrap", action="store_true", help="form a cluster if every peer agrees; otherwise no effect"
+        "--bootstrap",
+        action="store_true",
+        help="bootstrap a cluster if every peer agrees; otherwise no effect",
     )
     parser.add_argument("--explain-start", action="store_true", help="print what a start would do, then exit")
     parser.add_argument("--check-config", action="store_true", help="check the configuration, then exit")

@@ -64,10 +64,8 @@ def hide(secret: object) -> str:
 class NodeConfig:
     """[node]: the name and the addresses of this node."""
 
-    id: str = setting("", "the node's name in the cluster; required, and never changed")
-    data_dir: str = setting(
-        "/var/lib/neumann", "directory of everything durable; move it only while the node is stopped"
-    )
+    id: str = setting("", "the node's name in the cluster; required, and cannot be changed")
+    data_dir: str = setting("/var/lib/neumann", "the data directory; move it only while the node is stopped")
     listen: str = setting("127.0.0.1:7878", "host:port for clients and peers")
     advertise: str = setting("", "host:port that peers dial; default: own entry in `peers`, or `listen`")
     admin_listen: str = setting("127.0.0.1:9090", "host:port of the HTTP server")
@@ -90,11 +88,15 @@ class RaftConfig:
     """[raft]: heartbeats, elections and flow control."""
 
     heartbeat_ms: int = setting(100, "time between a leader's heartbeats; each is a message to every peer")
-    election_timeout_ms: int = setting(500, "silence before an election; random, up to twice this")
-    inflight_bytes_max: int = setting(16 * MIB, "bytes sent to one peer and not answered yet", size=True)
+    election_timeout_ms: int = setting(
+        500, "time without a heartbeat before an election; randomized, up to twice this"
+    )
+    inflight_bytes_max: int = setting(
+        16 * MIB, "maximum unacknowledged bytes in flight to one peer", size=True
+    )
     proposal_bytes_max: int = setting(
         64 * MIB,
-        "requests of a node that wait for an answer: writes, reads, forwarded ones; more get 429",
+        "maximum requests in flight on a node: writes, reads and forwarded ones; more get 429",
         size=True,
     )
     auto_promote: bool = setting(True, "promote a learner to voter once it has caught up")
@@ -130,7 +132,7 @@ class WalConfig:
     )
     archive_timeout: float = setting(
         60.0,
-        "seconds until a segment with entries is sealed, unless a sealed one still waits",
+        "seconds until a segment with entries is sealed, unless there is an archive backlog",
         reload=True,
         least=0,
     )
@@ -138,20 +140,20 @@ class WalConfig:
         300.0, "seconds after which the command is killed", reload=True
     )
     archive_idle_interval_s: float = setting(
-        600.0, "seconds between the seals of an idle log; each makes a small file", reload=True
+        600.0, "seconds between the seals of an idle log; each creates a small file", reload=True
     )
     archive_backlog_bytes_max: int = setting(
-        0, "limit for the sealed segments that wait for the archive; 0: none", reload=True, size=True, least=0
+        0, "limit of the archive backlog; 0: no limit", reload=True, size=True, least=0
     )
     archive_backlog_action: str = setting(
         "refuse",
-        "what happens above that limit: refuse writes, or declare a break and go on",
+        "what happens above that limit: refuse writes, or record a gap in the archive and continue",
         reload=True,
         choices=("refuse", "break"),
     )
     archive_lag_max_s: float = setting(
         0.0,
-        "seconds that the archive may be behind before writes are refused; 0: no limit",
+        "maximum archive lag in seconds before writes are refused; 0: no limit",
         reload=True,
         least=0,
     )
@@ -169,7 +171,7 @@ class SnapshotConfig:
         "seconds between automatic published snapshots; less once the log exceeds retain_bytes_max",
         least=0,
     )
-    keep_newest: int = setting(3, "published snapshots to keep, whatever their age", reload=True)
+    keep_newest: int = setting(3, "published snapshots to keep, regardless of age", reload=True)
     keep_hourly_days: int = setting(
         7, "days for which one published snapshot an hour is kept", reload=True, least=0
     )
@@ -182,41 +184,43 @@ class SnapshotConfig:
 class StoreConfig:
     """[store]: tables, their cache, and the space on the disk."""
 
-    cache_bytes_max: int = setting(64 * MIB, "memory for blocks of tables", size=True, least=0)
+    cache_bytes_max: int = setting(64 * MIB, "size of the block cache", size=True, least=0)
     block_bytes: int = setting(
         32 * KIB,
-        "size of a table's blocks; fixed when the cluster is created",
+        "block size of table files; fixed when the cluster is created",
         size=True,
         least=KIB,
         most=MIB,
     )
     scrub_bytes_per_s: int = setting(
         4 * MIB,
-        "rate of the scrub, which reads all files to find damage; 0: only on request",
+        "rate of the scrub, which reads all files to detect corruption; 0: only on request",
         reload=True,
         size=True,
         least=0,
     )
-    disk_free_bytes_min: int = setting(256 * MIB, "writes are refused while less is free", size=True, least=0)
+    disk_free_bytes_min: int = setting(
+        256 * MIB, "writes are refused while less disk space is free", size=True, least=0
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
     """[limits]: what one client may ask for. docs/internals/format.md has the largest values."""
 
-    key_bytes_max: int = setting(KIB, "size of a key", size=True, most=64 * KIB)
-    value_bytes_max: int = setting(MIB, "size of a value, as MessagePack", size=True, most=4 * MIB)
-    batch_rows_max: int = setting(10_000, "rows in one batch", most=100_000)
+    key_bytes_max: int = setting(KIB, "maximum size of a key", size=True, most=64 * KIB)
+    value_bytes_max: int = setting(MIB, "maximum size of a value, as MessagePack", size=True, most=4 * MIB)
+    batch_rows_max: int = setting(10_000, "maximum rows in one batch", most=100_000)
     connections_max: int = setting(
-        1024, "open client connections, of RPC and of HTTP each; at most 3/8 of the files that may be open"
+        1024, "open client connections, of RPC and of HTTP each; at most 3/8 of the open file limit"
     )
-    watchers_max: int = setting(1000, "watchers that may wait on this node at the same time")
-    streams_max: int = setting(250, "watchers over HTTP; each one holds a connection")
+    watchers_max: int = setting(1000, "maximum concurrent watchers on this node")
+    streams_max: int = setting(250, "maximum watchers over HTTP; each one holds a connection")
     watch_bytes_max: int = setting(
         16 * MIB, "history kept for watches: how far back one can resume", size=True
     )
-    query_timeout_s: float = setting(30.0, "seconds after which a query is ended")
-    query_rows_max: int = setting(100_000, "rows in the answer to a query; more is an error")
+    query_timeout_s: float = setting(30.0, "seconds after which a query is canceled")
+    query_rows_max: int = setting(100_000, "maximum rows in a query result; more is an error")
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,13 +229,13 @@ class SecurityConfig:
 
     tls: str = setting(
         "off",
-        "off; accept: take plain and encrypted connections; prefer: the same, and dial with TLS; "
-        "require: only TLS, and nobody without a token or a node's certificate",
+        "off; accept: accept plaintext and TLS connections; prefer: the same, and connect with TLS; "
+        "require: only TLS, and clients need a token or a node certificate",
         choices=("off", "accept", "prefer", "require"),
         reload=True,
     )
     tls_cert_file: str = setting("", "certificate of this node; its name is the node id", reload=True)
-    tls_key_file: str = setting("", "key of the certificate", reload=True)
+    tls_key_file: str = setting("", "private key of the certificate", reload=True)
     tls_ca_file: str = setting("", "certificate authority of the nodes", reload=True)
     token_file: str = setting(
         "", "file with the bearer token that every HTTP request must carry", reload=True
@@ -250,12 +254,12 @@ class BackupConfig:
 
     protect: str = setting(
         "",
-        "directory, host:path or s3:// where the cluster archives its log and keeps its backups by itself",
+        "directory, host:path or s3:// where the cluster archives its log and stores its automatic backups",
         reload=True,
     )
     backup_every: float = setting(
         86_400.0,
-        "time between the backups that the leader makes, verifies and expires with `protect`; 0: none",
+        "time between the backups that the leader takes, verifies and expires with `protect`; 0: none",
         duration=True,
         reload=True,
         least=0,
@@ -282,10 +286,10 @@ class BackupConfig:
     )
     keep_snapshot_days: int = setting(7, "days for which `expire` keeps every backup", reload=True)
     keep_full_days: int = setting(
-        30, "days of which every moment can be restored; for one backup a day", reload=True
+        30, "days for which any point in time can be restored; keeps one backup a day", reload=True
     )
     keep_weekly_days: int = setting(365, "days for which `expire` keeps one backup a week", reload=True)
-    keep_min: int = setting(1, "verified backups that stay, whatever their age", reload=True)
+    keep_min: int = setting(1, "verified backups to keep, regardless of age", reload=True)
 
     def __post_init__(self) -> None:
         if not self.repo:
@@ -298,11 +302,11 @@ class LogConfig:
 
     level: str = setting(
         "info",
-        "least severe message that is written",
+        "minimum level of log messages",
         choices=("debug", "info", "warning", "error"),
         reload=True,
     )
-    format: str = setting("text", "format of a message", choices=("text", "json"), reload=True)
+    format: str = setting("text", "format of log messages", choices=("text", "json"), reload=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,7 +138,7 @@ def _error() -> Schema:
         "type": "object",
         "required": ["error", "code", "remedy"],
         "properties": {
-            "error": {"type": "string", "description": "what is wrong, where, and whose fault it is"},
+            "error": {"type": "string", "description": "what failed and where"},
             "code": {"type": "string", "enum": sorted(all_error_classes())},
             "remedy": {"type": "string", "description": "what to do about it"},
             "detail": {"type": "object"},

@@ -21,7 +21,7 @@ Copy it to every node, and set [backup] encryption_key_file there."""
 def key_create(call: Call, file: str) -> None:
     """Write a new encryption key for repositories to FILE, readable only by you.
 
-    A repository is encrypted if its first writer has a key. Nobody can restore it without that key.
+    A repository is encrypted if its first writer has a key. It cannot be restored without that key.
     """
     path = settings.absolute(file)
     create_key_file(path)

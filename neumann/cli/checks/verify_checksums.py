@@ -71,7 +71,7 @@ def verify_checksums(
     can. It exits 5 also for files that it can't read.
 
     For a repository it also exits as a restore to its end would: 4 for a gap, 10 if it is empty or lacks the
-    log that was archived. If the configured node answers, it compares as wal-verify does.
+    log that was archived. If the configured node responds, it compares as wal-verify does.
 
     With --against it exits 5 if the rows differ at the same index, 9 if the file describes another index, and
     10 if the snapshot is missing.

@@ -150,7 +150,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
 @verb("tables")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def tables(call: Call, stale: bool) -> None:
-    """Print the names of the tables that hold a row, one a line."""
+    """List the tables that have rows, one per line."""
     reply = call.node.get("/kv", {"stale": stale}).body
     call.show(reply, lambda: "\n".join(map(output.one_line, reply["tables"])))
 
@@ -161,7 +161,7 @@ def tables(call: Call, stale: bool) -> None:
 @click.option("--since", type=click.IntRange(1), metavar="N", help="Show changes after this revision.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
 def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | None) -> None:
-    """Print each put and delete in a table as it happens, one JSON object a line, until it is interrupted."""
+    """Print each put and delete in a table as it happens, one JSON object per line, until interrupted."""
     params: dict[str, object] = {"watch": True, "prefix": prefix} | ({"since": since} if since else {})
     events = call.node.events(path_of(table), params)
     for kind, data in islice(events, limit):
@@ -190,7 +190,7 @@ def scan(
     archive: ArchiveOptions,
     target: TargetOptions,
 ) -> None:
-    """Print rows, or with --until... earlier rows, one a line: key, revision, value.
+    """Print rows, or with --until... earlier rows, one per line: key, revision, value.
 
     With --format json each line is a JSON object.
     """
@@ -220,7 +220,7 @@ def _row_text(call: Call, row: dict[str, Any]) -> str:
 
 @verb("stats")
 def stats(call: Call) -> None:
-    """Print numbers of the whole store. The first is `total_entries`, the exact number of rows."""
+    """Print statistics of the store. The first is `total_entries`, the exact number of rows."""
     reply = call.node.get("/admin/stats").body
     call.show(reply, lambda: "\n".join(f"{name} {value}" for name, value in reply.items()))
 
@@ -252,7 +252,7 @@ def _paused_text(reply: dict[str, Any]) -> str:
 
 @verb("resume-writes")
 def resume_writes(call: Call) -> None:
-    """End the pause. Exits 9 if it had ended before: files copied since may not belong together."""
+    """Resume writes. Exits 9 if the pause had already ended: copied files may then be inconsistent."""
     reply = call.node.post("/admin/writes/resume").body
     call.show(
         reply,

@@ -58,9 +58,8 @@ def export(
     expires_in. Types that JSON lacks are objects with one key: {"$bytes": BASE64}, {"$map": [[KEY, VALUE],
     ...]}, {"$float": "nan"} and {"$ext": [CODE, BASE64]}.
 
-    CSV has a column for each field, and no types: to bring rows back exactly, use JSON Lines. Text that
-    starts with = + - or @ gets a leading apostrophe, so that a spreadsheet does not evaluate it; import
-    removes it.
+    CSV has a column for each field, and no types: for an exact round trip, use JSON Lines. Text that starts
+    with = + - or @ gets a leading apostrophe, so that a spreadsheet does not evaluate it; import removes it.
     """
     as_csv = as_csv or (path or "").endswith(".csv")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
