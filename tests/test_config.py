@@ -134,7 +134,7 @@ REFUSED = {
     ),
     "unknown key, far off": ("[log]\nzzz = 1", "line 4: [log] zzz is an unknown key", "did you mean"),
     "key of another section": ("archive_command = 'cp'", "line 3: [node] archive_command", "[wal]"),
-    "unknown section": ("[wall]\n", "line 3: [wall] is no section", "[wal]"),
+    "unknown section": ("[wall]\n", "line 3: [wall] is not a section", "[wal]"),
     "text for a number": (
         "[raft]\nheartbeat_ms = '100'",
         "line 4: [raft] heartbeat_ms must be a whole number, not '100'",
@@ -146,7 +146,7 @@ REFUSED = {
     "no time": ("[backup]\nbackup_every = 'daily'", 'must be a time such as "12h" or "1d", not', ""),
     "two archives": (
         "[backup]\nprotect = '/b'\n[wal]\narchive_command = 'cp %p /b/wal/%f'",
-        "line 4: [backup] protect archives the log by itself, and [wal] archive_command is set too",
+        "line 4: [backup] protect archives the log automatically, and [wal] archive_command is set too",
         "remove archive_command",
     ),
     "text for seconds": ("[wal]\narchive_timeout = '1 min'", "must be a number of seconds, not '1 min'", ""),
@@ -167,9 +167,9 @@ REFUSED = {
     "peer twice": ("peers = ['n2=a:1', 'n2=b:1']", "each node once; n2 is there twice", ""),
     "address twice": ("peers = ['n2=a:1', 'n3=a:1']", "each address once; a:1 is there twice", ""),
     "peers no list": ("peers = 7", 'must be a list like ["n1=host:7878"]', ""),
-    "home": ("data_dir = '~/data'", "line 3: [node] data_dir ~/data begins with ~", "the whole path"),
-    "a variable": ("data_dir = '$HOME/data'", "data_dir $HOME/data begins with $", "the whole path"),
-    "quotes twice": ("data_dir = '\"/data\"'", 'data_dir "/data" begins with "', "the whole path"),
+    "home": ("data_dir = '~/data'", "line 3: [node] data_dir ~/data starts with ~", "an absolute path"),
+    "a variable": ("data_dir = '$HOME/data'", "data_dir $HOME/data starts with $", "an absolute path"),
+    "quotes twice": ("data_dir = '\"/data\"'", 'data_dir "/data" starts with "', "an absolute path"),
     "URL for an address": (
         "listen = 'http://127.0.0.1:7878'",
         "'http://127.0.0.1:7878' is not host:port",
@@ -193,7 +193,7 @@ REFUSED = {
     ),
     "undialable": (
         "listen = '0.0.0.0:7878'\n[security]\ninsecure = true",
-        "0.0.0.0:7878 is no address that a peer can dial",
+        "0.0.0.0:7878 is not an address that a peer can dial",
         "node.advertise",
     ),
     "no port": (
@@ -220,7 +220,7 @@ REFUSED = {
     "a word processor's quotes": (
         "[wal]\r\narchive_timeout = \u201c60\u201d",
         "not TOML: Invalid value",
-        "there is a left double quotation mark: type a plain one",
+        "there is a left double quotation mark: use a plain one",
     ),
     "a space of a web page": ("[wal]\narchive_timeout\u00a0= 60", "not TOML", "there is a no-break space"),
     "a move": (
@@ -293,7 +293,11 @@ def test_lines_of_a_multi_line_text_are_no_keys() -> None:
             "x",
             "environment, NEUMANN_WAL__ARCHIVE_COMAND: [wal] archive_comand is",
         ),
-        ("NEUMANN_WALL__X", "x", "environment, NEUMANN_WALL__X: [wall] is no section; did you mean [wal]?"),
+        (
+            "NEUMANN_WALL__X",
+            "x",
+            "environment, NEUMANN_WALL__X: [wall] is not a section; did you mean [wal]?",
+        ),
         ("NEUMANN_DATA_DIR", "/data", "NEUMANN_DATA_DIR has no effect; did you mean NEUMANN_NODE__DATA_DIR?"),
         ("NEUMANN_NODE_ID", "n1", "NEUMANN_NODE__ID?"),
         ("NEUMANN_WAL_ARCHIVE_COMMAND", "cp", "NEUMANN_WAL__ARCHIVE_COMMAND?"),

@@ -369,7 +369,7 @@ class Archiver:
         try:
             found = await self._log.search_peers(first, last)
         except (NeumannError, OSError) as error:
-            await self._failed("missing", name, f"a peer has it, and it could not be brought: {error}")
+            await self._failed("missing", name, f"a peer has it, and it could not be fetched: {error}")
             return
         if found.path:
             if await self._push(found.path, found.name):
@@ -378,7 +378,7 @@ class Archiver:
                 self._env.disk.unlink(found.path)
                 await self._propose(found.last_index)
         elif found.silent:
-            where = f"and {', '.join(found.silent)} did not say whether they have them"
+            where = f"and {', '.join(found.silent)} did not report whether they have them"
             text = f"entries {first}..{last} are neither archived nor in the log here, {where}"
             await self._failed("missing", name, text)
         else:

@@ -180,8 +180,8 @@ class Parts:
         if self.last.index < base.index:
             raise ArchiveGap(
                 f"{self._target.location} ends at index {self.last.index}, and the log of the cluster "
-                f"begins at {base.index + 1} now",
-                remedy="entries between them are in no log any more; begin another archive, with a snapshot",
+                f"starts at {base.index + 1} now",
+                remedy="entries between them are in no log any more; start a new archive, with a snapshot",
             )
 
     def accept(self, frames: Sequence[Frame]) -> None:
@@ -189,7 +189,7 @@ class Parts:
         data, before = bytearray(), self.last
         for frame in frames:
             if frame.header.parent != self.last.chain or frame.header.first_index != self.last.index + 1:
-                raise Corrupt(f"the node sent entry {frame.header.first_index} behind {self.last.index}")
+                raise Corrupt(f"the node sent entry {frame.header.first_index} after {self.last.index}")
             data += frame.data
             self.last = frame.header.end
             if _is_seal(frame):

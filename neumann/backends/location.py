@@ -49,7 +49,7 @@ def parse(text: str, what: str = "the location") -> Location:
             remedy = f"{_FORMS}; for an ssh host of that name, write USER@{host}:PATH"
             raise BadInput(f"{what} {text!r} looks like a mistyped URL", remedy=remedy)
         if path.startswith("~") and not path.startswith("~/"):
-            raise BadInput(f"{text}: only ~/ is supported on another host", remedy="write the whole path")
+            raise BadInput(f"{text}: only ~/ is supported on another host", remedy="use an absolute path")
         return Location("neumann.backends.ssh", f"{host}:", posixpath.normpath(path.removeprefix("~/")))
     raise BadInput(f"{what} {text!r} is not an absolute path", remedy=_FORMS)
 
@@ -68,7 +68,7 @@ def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
     if not colon or "/" in host:
         text = os.path.expanduser(text)
         if text.startswith("~"):
-            raise BadInput(f"{given}: there is no such home directory", remedy="write the whole path")
+            raise BadInput(f"{given}: there is no such home directory", remedy="use an absolute path")
         text = os.path.abspath(text)
     return normalize(text, what)
 

@@ -68,7 +68,7 @@ def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
     """
     with _checked(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0)) as (report, log):
         body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
-        read = f"{log.check.files_read} of {len(log.catalog.files)} files read to the last byte"
+        read = f"{log.check.files_read} of {len(log.catalog.files)} files read completely"
     finish(call, report, body, [*_survey_lines(log, body), read])
 
 
@@ -114,10 +114,10 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     windows = [window for some in found.recoverable.values() for window in some]
     text += [f"recoverable  {window}" for window in windows]
     if body["log"] and not windows:
-        text.append("recoverable  nothing: there is no snapshot to begin with")
+        text.append("recoverable  nothing: there is no base snapshot")
     text += [
-        f"wrong time   {one['first_time']} .. {one['last_time'] or 'now'}: a clock was wrong. In the entries "
-        f"{one['first_index']} .. {one['last_index']}, choose by --until-index"
+        f"wrong time   {one['first_time']} .. {one['last_time'] or 'now'}: unreliable timestamps. For "
+        f"entries {one['first_index']} .. {one['last_index']}, choose by --until-index"
         for one in body["wrong_times"]
     ]
     text += [
@@ -259,7 +259,8 @@ def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
     others = sorted(Catalog(files, directory).cluster_ids() - {bytes.fromhex(own)})
     if others:
         raise WrongHistory(
-            f"{directory} is the archive of cluster {others[0].hex()}, and this is {own}: nothing was begun",
+            f"{directory} is the archive of cluster {others[0].hex()}, and this is {own}: archiving was not "
+            "started",
             remedy="give each cluster a directory of its own, in archive_command and here",
         )
 
@@ -282,7 +283,7 @@ def archive_stop(call: Call, reason: str, yes: bool) -> None:
     Clear archive_command on every node first. Without archive-stop, that only pauses archiving.
     """
     if sys.stdin.isatty():
-        call.confirm("What is written from now on can't be recovered from an archive. Go on?", yes)
+        call.confirm("New writes will not be recoverable from an archive. Continue?", yes)
     reply = call.node.post("/admin/archive/stop", {"reason": reason}).body
     through = output.count(reply["archived_through"])
     call.show(reply, lambda: f"archiving is off since index {output.count(reply['index'])}; it had {through}")

@@ -45,7 +45,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     left = left_by(disk, Paths(root), Paths(found.path))
     if left is not None:
         call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
-    call.confirm(f"Put {found.path} in place of raft/ and store/ of {root}?", yes)
+    call.confirm(f"Replace raft/ and store/ of {root} with {found.path}?", yes)
     text, steps = f"returned {aside_id}", []
     if left is None:
         with changing(root):
@@ -70,7 +70,7 @@ def aside_delete(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     """Permanently delete the state that was set aside as ID."""
     disk, root = RealDisk(), call.data_dir(data_dir)
     found = swap.find_aside(disk, root, aside_id)
-    call.confirm(f"Delete {found.path} ({output.size(found.bytes)}) for good?", yes)
+    call.confirm(f"Delete {found.path} ({output.size(found.bytes)}) permanently?", yes)
     with changing(root):
         freed = swap.delete_aside(disk, root, aside_id)
     call.show({"deleted": aside_id, "bytes": freed}, lambda: f"deleted {aside_id}, {output.size(freed)}")

@@ -122,7 +122,7 @@ class Call:
             found = settings.find_node(self.config_path)
             if found is None:
                 raise
-            self.note(f"neumann-admin: {error}; asking the node at {found[0]}")
+            self.note(f"neumann-admin: {error}; trying the node at {found[0]}")
             return found
         return config.node.admin_listen, config.security.token_file
 
@@ -156,7 +156,7 @@ class Call:
         if yes:
             return
         if not sys.stdin.isatty():
-            raise BadInput(f"nobody is here to answer: {question}", remedy="say --yes")
+            raise BadInput(f"cannot prompt without a terminal: {question}", remedy="say --yes")
         click.confirm(question, abort=True, err=True)
 
 

@@ -62,7 +62,7 @@ def member_add(call: Call, member: str, learner: bool) -> None:
         raise BadInput(f"{member!r} is not ID=HOST:PORT", remedy="write it like n4=10.0.0.4:7878")
     body = {"id": node_id, "address": address, "learner": learner}
     reply = call.node.post("/admin/members", body).body
-    call.show(reply, lambda: f"{_members_text(reply)}\nnext  start {node_id}: it joins by itself")
+    call.show(reply, lambda: f"{_members_text(reply)}\nnext  start {node_id}: it joins automatically")
 
 
 @verb("member-promote")
@@ -87,7 +87,7 @@ def member_remove(call: Call, node_id: str) -> None:
 def leader_transfer(call: Call, to: str) -> None:
     """Make another voter the leader, and wait until it is."""
     reply = call.node.post("/admin/leader/transfer", {"to": to}).body
-    call.show(reply, lambda: f"{reply['leader']} leads, in term {reply['term']}")
+    call.show(reply, lambda: f"{reply['leader']} is the leader in term {reply['term']}")
 
 
 def _members_text(reply: dict[str, Any]) -> str:

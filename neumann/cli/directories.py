@@ -293,10 +293,10 @@ def changing(root: str) -> Iterator[None]:
         if os.path.exists(paths.journal):
             text, remedy = f"the state in {root} is being replaced", "start the node: it finishes that first"
         elif now == before:
-            text, remedy = f"raft/ and store/ of {root} are what they were", "type it again to do it"
+            text, remedy = f"raft/ and store/ of {root} are unchanged", "run the command again"
         else:
             text = f"it was done: raft/ and store/ of {root} are replaced"
-            remedy = "start the node to go on; neumann-admin aside-list shows what was there before"
+            remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
             give_to_owner(root)
         raise NeumannError(f"interrupted; {text}", remedy=remedy) from None
 

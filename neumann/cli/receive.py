@@ -45,7 +45,7 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     members = sorted(cluster.get("members", ()), key=lambda member: member["node_id"] != leader)
     addresses = [member["address"] for member in members]
     if not addresses:
-        raise Unavailable("that node knows no members", remedy="query another with --admin")
+        raise Unavailable("that node knows no members", remedy="choose another with --admin")
     with places() as files:
         target = files.archive(place_name(dest), call.key_file)
         target.probe(repair=True)

@@ -59,10 +59,12 @@ def init_cluster(
 ) -> None:
     """Bootstrap a cluster from this node: adopt the data in its directory, or create an empty cluster."""
     if not bootstrap:
-        raise BadInput("init-cluster begins a cluster with this node alone", remedy="say so with --bootstrap")
+        raise BadInput(
+            "init-cluster creates a cluster with this node alone", remedy="confirm with --bootstrap"
+        )
     place = find_node(call, node)
     if new_timeline and sys.stdin.isatty():
-        call.confirm("Writes that only the other members have will be lost. Go on?", yes)
+        call.confirm("Writes that only the other members have will be lost. Continue?", yes)
     report = begin(place, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end)
     body = {
         "did": report.outcome.value,

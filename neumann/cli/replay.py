@@ -250,7 +250,7 @@ def plan_lines(facts: dict[str, Any]) -> list[str]:
     snapshot, log = facts["snapshot"], facts["log"]
     begin = f"{snapshot['index']:,}  {snapshot['time']}  timeline {snapshot['timeline']}"
     if not snapshot["index"]:
-        begin = "none is needed: the log begins with the first entry"
+        begin = "none is needed: the log starts with the first entry"
     lines = [f"snapshot   {begin}"]
     if files := log["files"]:
         count = f"{len(files)} file{'s' if len(files) > 1 else ''}"
@@ -302,8 +302,9 @@ def _report_text(report: RestoreReport, request: Request) -> str:
     restored, root = report.restored, request.root
     if report.has_gone_on:
         return (
-            f"already restored: {root} was brought to this point at {_made(restored)}, and has gone on "
-            f"since, to index {output.count(report.end_index)}; nothing was changed. --again restores it anew"
+            f"already restored: {root} was restored to this point at {_made(restored)}, and has since "
+            f"advanced to index {output.count(report.end_index)}; nothing was changed. --again repeats the "
+            "restore"
         )
     if report.already:
         return f"already restored: {root} is at this point since {_made(restored)}; nothing was changed"
@@ -311,8 +312,8 @@ def _report_text(report: RestoreReport, request: Request) -> str:
     cluster, following = "", after_beginning(request.node_id, request.peers)
     if report.silent:
         following += (
-            f"\nbut        {', '.join(report.silent)} did not answer. If they serve now, and this node can't "
-            "see it, they keep running, and this node gives way"
+            f"\nbut        {', '.join(report.silent)} did not respond. If they are serving behind a network "
+            "partition, they keep running and this node is fenced"
         )
     if request.as_new_cluster:
         cluster = f"cluster {report.adopted.base.history.cluster_id.hex()}, "

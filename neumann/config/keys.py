@@ -369,7 +369,7 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
     """(section, key, what is wrong, remedy), worst first."""
     node, raft, security = config.node, config.raft, config.security
     if not NODE_ID.fullmatch(node.id):
-        what = "is needed" if not node.id else f"{node.id!r} is no node id"
+        what = "is needed" if not node.id else f"invalid node id {node.id!r}"
         yield "node", "id", what, 'a name such as id = "n1": 1 to 64 letters, digits, ".", "_", "-"'
     if not node.data_dir:
         yield "node", "data_dir", "is empty", "name a directory"
@@ -382,8 +382,8 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
             yield (
                 section,
                 key,
-                f"{path} begins with {path[0]}, which only a shell knows",
-                "write the whole path",
+                f"{path} starts with {path[0]}, which only a shell expands",
+                "use an absolute path",
             )
     for key in ("listen", "advertise", "admin_listen"):
         if not (needs_ports or getattr(node, key)):
@@ -394,7 +394,12 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
             yield "node", key, error.message, error.remedy
             continue
         if key == "advertise" and host in _WILDCARD:
-            yield "node", key, f"{node.advertise} is no address that a peer can dial", "set node.advertise"
+            yield (
+                "node",
+                key,
+                f"{node.advertise} is not an address that a peer can dial",
+                "set node.advertise",
+            )
         is_protected = security.insecure or security.tls == "require"
         is_open = key != "advertise" and not is_loopback(host) and not is_protected
         what = f"{getattr(node, key)} is reachable from outside and nothing protects it"
@@ -407,7 +412,7 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
     for key in _TLS_FILES:
         if security.tls != "off" and not getattr(security, key):
             what = f'is needed with tls = "{security.tls}"'
-            yield "security", key, what, "neumann-admin cert-create makes the files and prints the lines"
+            yield "security", key, what, "neumann-admin cert-create creates the files and prints the lines"
     if node.listen and node.listen == node.admin_listen:
         yield "node", "admin_listen", f"is the same as listen: {node.listen}", "choose another port"
     if node.peers.get(node.id, node.advertise) != node.advertise:
@@ -415,7 +420,7 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
         yield "node", "peers", what, "make them the same"
     if raft.election_timeout_ms < 3 * raft.heartbeat_ms:
         what = f"{raft.election_timeout_ms} is less than three heartbeats of {raft.heartbeat_ms} ms"
-        yield "raft", "election_timeout_ms", what, "an election must not begin because one heartbeat is late"
+        yield "raft", "election_timeout_ms", what, "an election must not start because one heartbeat is late"
     placeholders = re.findall("%.?", config.wal.archive_command)
     for unknown in sorted(set(placeholders) - {"%p", "%f", "%%"}):
         what = f"has the unknown placeholder {unknown!r}"
@@ -430,7 +435,7 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
         yield "wal", "archive_command", "takes the log away from the node by mv", "copy it: cp %p ..."
     if _FILE_BEHIND_CD.search(config.wal.archive_command) and not PLAIN_PATH.fullmatch(node.data_dir):
         what = f"leaves data_dir by cd. %p is a path from there, as {node.data_dir} is more than one word"
-        yield "wal", "archive_command", what, 'write "$OLDPWD/%p" in the place of %p'
+        yield "wal", "archive_command", what, 'write "$OLDPWD/%p" instead of %p'
 
 
 def refusal(place: str, section: str, key: str, message: str, remedy: str) -> ConfigError:

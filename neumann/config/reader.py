@@ -140,7 +140,7 @@ def parse_duration(text: str) -> float:
     except ValueError:
         seconds = -1.0
     if not 0 <= seconds < 1e12:
-        raise BadInput(f"{text!r} is no duration", remedy="write it like 30s, 10m or 2h")
+        raise BadInput(f"invalid duration {text!r}", remedy="write it like 30s, 10m or 2h")
     return seconds
 
 
@@ -151,7 +151,7 @@ def parse_peers(entries: list[str]) -> dict[str, str]:
     for entry in " ".join(entries).replace(",", " ").split():
         node_id, equals, address = entry.partition("=")
         if not equals or not NODE_ID.fullmatch(node_id):
-            raise ValueError(f'entries like "n1=host:7878"; {entry!r} is none')
+            raise ValueError(f'entries like "n1=host:7878"; {entry!r} is invalid')
         try:
             split_address(address)
         except BadInput as error:
@@ -254,8 +254,8 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
             places["backup", "protect"],
             "backup",
             "protect",
-            "archives the log by itself, and [wal] archive_command is set too",
-            "remove archive_command; to go on with the archive X/wal that it fills, set protect to X",
+            "archives the log automatically, and [wal] archive_command is set too",
+            "remove archive_command; to continue the archive X/wal that it fills, set protect to X",
         )
     command = config.wal.archive_command
     if config.backup.encryption_key_file and command and "--encryption-key-file" not in command:
@@ -360,7 +360,7 @@ def _nearest(word: str, known: list[str]) -> str:
 def _unknown_section(place: str, section: str, is_section: bool) -> ConfigError:
     if is_section:
         return refusal(
-            place, section, "", "is no section", f"did you mean [{_nearest(section, list(_KEYS))}]?"
+            place, section, "", "is not a section", f"did you mean [{_nearest(section, list(_KEYS))}]?"
         )
     home = [name for name, keys in _KEYS.items() if section in keys]
     remedy = f"it belongs into [{home[0]}]" if home else "keys stand below a [section]"
@@ -385,5 +385,5 @@ def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, lis
         number, column = int(place[1]) - 1, int(place[2]) - 1
         found = text.replace("\r\n", "\n").split("\n")[number][column : column + 1]
         if not found.isascii():  # a word processor's quote, or a space of a web page that looks like others
-            remedy = f"there is a {unicodedata.name(found, repr(found)).lower()}: type a plain one"
+            remedy = f"there is a {unicodedata.name(found, repr(found)).lower()}: use a plain one"
     return ConfigError(f"{where}: not TOML: {error}", remedy=remedy)

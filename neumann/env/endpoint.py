@@ -166,18 +166,18 @@ class Endpoint:
             raise Unavailable(f"no TLS with {self.url}: {error}", remedy=remedy) from error
         except OSError as error:
             raise Unavailable(
-                f"no node answers at {self.url}: {error.strerror or error}",
+                f"no node responds at {self.url}: {error.strerror or error}",
                 remedy="is neumann running there? --admin or NEUMANN_ADMIN names another node",
             ) from error
         return connection
 
     def _lost(self, method: str, path: str, error: Exception) -> NeumannError:
-        what = f"{self.url} did not answer {method} {path}"
+        what = f"{self.url} did not respond to {method} {path}"
         why = f"within {self._timeout_s:g} s" if isinstance(error, socket.timeout) else f"({error!r})"
         if self._context is None and isinstance(error, ConnectionResetError):
-            why += '; if it has tls = "require", it answers only https://, with --ca-file'
+            why += '; if it has tls = "require", it serves only https://, with --ca-file'
         if method == "GET":
-            return Unavailable(f"{what} {why}", remedy="try again, or ask another node")
+            return Unavailable(f"{what} {why}", remedy="try again, or use another node")
         return OutcomeUnknown(f"{what} {why}; it may or may not have been done")
 
     def _reply(self, response: http.client.HTTPResponse, text: bytes) -> Reply:
@@ -189,7 +189,7 @@ class Endpoint:
             return Reply(response.status, body, {k.lower(): v for k, v in response.getheaders()})
         if not isinstance(body, dict) or "code" not in body:
             raise NeumannError(
-                f"{self.url} answered {response.status} {response.reason} and no JSON of ours",
+                f"{self.url} returned {response.status} {response.reason} without a neumann JSON body",
                 remedy="is that the admin port of a neumann node?",
             )
         detail = {**(body.get("detail") or {}), "remedy": body.get("remedy", "")}

@@ -84,7 +84,9 @@ class _Link(asyncio.Protocol):
         try:
             return await settled(future, deadline)
         except TimeoutError:
-            raise OutcomeUnknown(f"{self.address} did not answer {method} within {timeout_s:g} s") from None
+            raise OutcomeUnknown(
+                f"{self.address} did not respond to {method} within {timeout_s:g} s"
+            ) from None
         finally:
             self._calls.pop(call_id, None)
 

@@ -142,7 +142,7 @@ def check_expiry(feature_level: int) -> None:
     if feature_level < EXPIRY_LEVEL:
         raise RefusedByState(
             "expires_in needs a newer release on all nodes; nothing was written",
-            remedy="upgrade all nodes, then type neumann-admin snapshot",
+            remedy="upgrade all nodes, then run neumann-admin snapshot",
         )
 
 
@@ -278,7 +278,7 @@ def check(data: bytes, own: Limits) -> Command:
             remedy="the id of an open session and a serial from 1, or 0 for both",
         )
     if type(op) is not int:
-        raise BadInput(f"operation {reprlib.repr(op)} is no integer")
+        raise BadInput(f"operation {reprlib.repr(op)} is not an integer")
     if op == PUT and condition is None and _is_usual_row(table, key, value, own):
         return command
     if op in (PUT, DELETE):
@@ -355,10 +355,10 @@ def check_names(table: str, key: str, own: Limits) -> None:
     """Raise unless (table, key) can address a row."""
     if not table or SEPARATOR in table or len(table.encode()) > limits.TABLE_BYTES_MAX:
         raise BadInput(
-            f"{reprlib.repr(table)} is no table name", remedy="1 to 255 bytes of UTF-8 without NUL"
+            f"invalid table name {reprlib.repr(table)}", remedy="1 to 255 bytes of UTF-8 without NUL"
         )
     if not key or SEPARATOR in key:
-        raise BadInput(f"{reprlib.repr(key)} is no key", remedy="one byte or more of UTF-8 without NUL")
+        raise BadInput(f"invalid key {reprlib.repr(key)}", remedy="one byte or more of UTF-8 without NUL")
     key_bytes = len(key) if key.isascii() else len(key.encode())
     if key_bytes > own.key_bytes_max:
         raise TooLarge(f"key of {key_bytes} bytes; the limit is {own.key_bytes_max}")
@@ -384,5 +384,5 @@ def _check_condition(condition: object, own: Limits) -> None:
         case (3, bytes() as value) if len(value) <= own.value_bytes_max:
             return
     raise BadInput(
-        f"{reprlib.repr(condition)} is no condition", remedy="[1] absent, [2, revision] or [3, value]"
+        f"invalid condition {reprlib.repr(condition)}", remedy="[1] absent, [2, revision] or [3, value]"
     )

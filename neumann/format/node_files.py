@@ -85,7 +85,7 @@ def decode_diverged(data: bytes, where: str) -> Diverged:
     try:
         return build(Diverged, record.decode(_DIVERGED_MAGIC, data, where))
     except ValueError as error:
-        raise Corrupt(f"{where}: does not tell of a divergence: {error}") from error
+        raise Corrupt(f"{where}: invalid divergence record: {error}") from error
 
 
 def encode_identity(identity: Identity) -> bytes:

@@ -46,4 +46,4 @@ def decode(data: bytes, where: str) -> Restored:
         plain = (purpose, fingerprint, build(Timeline, timeline), *rest)
         return build(Restored, plain)
     except ValueError as error:
-        raise Corrupt(f"{where}: does not tell of a restore: {error}") from error
+        raise Corrupt(f"{where}: invalid restore record: {error}") from error

@@ -118,4 +118,4 @@ def error_from_wire(plain: Any) -> NeumannError:
             remedy = known.pop("remedy", "")
             remedy = remedy if type(remedy) is str else ""
             return _CLASSES.get(code, NeumannError)(text, remedy=remedy, detail=known)
-    return NeumannError(f"the server answered an error that can't be read: {reprlib.repr(plain)}")
+    return NeumannError(f"the server returned a malformed error: {reprlib.repr(plain)}")

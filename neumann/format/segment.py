@@ -62,7 +62,7 @@ def decode_header(data: bytes, where: str) -> SegmentHeader:
         raise Corrupt(f"{where}: {len(data)} bytes are too few for a segment's header")
     magic, crc, version, cluster_id, counter, random, first_index, term, chain = _HEADER.unpack_from(data)
     if magic != SEGMENT_MAGIC:
-        raise Corrupt(f"{where}: is not a log segment, or its header is damaged")
+        raise Corrupt(f"{where}: is not a log segment, or its header is corrupt")
     if crc != crc32c(data[12:SEGMENT_HEADER_BYTES]):
         raise Corrupt(f"{where}: the segment's header fails its checksum")
     if version != SEGMENT_VERSION:

@@ -271,18 +271,18 @@ def encode_end(index: Index, rows: int, tombstones: int, raw_bytes: int, digest:
 def check_magic(found: bytes, where: str) -> None:
     """Raise Corrupt unless `found`, the first bytes of a table with a good footer, is the magic."""
     if found != MAGIC:
-        raise Corrupt(f"{where}: is not how a sorted table begins")
+        raise Corrupt(f"{where}: invalid table file header")
 
 
 def decode_footer(data: bytes, where: str) -> Footer:
     """Read and check a table's last FOOTER_BYTES; Corrupt or FormatTooNew names `where`."""
     if len(data) != FOOTER_BYTES:
-        raise Corrupt(f"{where}: {len(data)} bytes are too few for a table")
+        raise Corrupt(f"{where}: {len(data)} bytes are too few for a table file")
     *fields, zero, crc, magic = _FOOTER.unpack(data)
     if magic[:6] != MAGIC[:6]:
-        raise Corrupt(f"{where}: is no sorted table, or its end is damaged")
+        raise Corrupt(f"{where}: is not a table file, or its footer is corrupt")
     if crc != crc32c(data[:_FOOTER_COVERED] + magic) or any(zero):
-        raise Corrupt(f"{where}: the table's footer fails its checksum")
+        raise Corrupt(f"{where}: the table file's footer fails its checksum")
     check_version(magic, MAGIC, where)
     return Footer(*fields)
 
@@ -290,7 +290,7 @@ def decode_footer(data: bytes, where: str) -> Footer:
 def decode_index(data: bytes, footer: Footer, where: str) -> Index:
     """Read and check a table's index; Corrupt names `where`."""
     if len(data) != footer.index_bytes or crc32c(data) != footer.index_crc:
-        raise Corrupt(f"{where}: the table's index fails its checksum")
+        raise Corrupt(f"{where}: the table file's index fails its checksum")
     try:
         plain = msgpack.unpackb(data, use_list=False, raw=False)
         first_keys, ends, row_ends, last_key = checked(plain, (tuple, tuple, tuple, str))
@@ -299,9 +299,9 @@ def decode_index(data: bytes, footer: Footer, where: str) -> Index:
         checked(row_ends, (int,) * len(row_ends))
         index = Index(first_keys, array("Q", ends), array("Q", row_ends), last_key)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
-        raise Corrupt(f"{where}: not a table's index: {error}") from error
+        raise Corrupt(f"{where}: invalid table file index: {error}") from error
     if not index.first_keys or not len(index.first_keys) == len(index.ends) == len(index.row_ends):
-        raise Corrupt(f"{where}: the table's index has no blocks, or not one end for each")
+        raise Corrupt(f"{where}: the table file's index has no blocks, or not one end for each")
     return index
 
 

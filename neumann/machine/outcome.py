@@ -42,11 +42,11 @@ def _error_of(index: int, outcome: int) -> NeumannError:
         case Outcome.SESSION_EXPIRED:
             return SessionExpired(
                 f"the cluster does not know this session (index {index}); nothing was written now",
-                remedy="open another one; whether an earlier try was done, only a read can tell",
+                remedy="open another one; only a read shows if an earlier attempt was applied",
             )
         case Outcome.SERIAL_FORGOTTEN:
             return SessionExpired(
                 f"the session has forgotten serials as old as this (index {index}); nothing was written now",
-                remedy="go on with later serials; whether an earlier try was done, only a read can tell",
+                remedy="continue with later serials; only a read shows if an earlier attempt was applied",
             )
     return NeumannError(f"the command at index {index} changed nothing: no node can decode it")

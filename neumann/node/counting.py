@@ -56,7 +56,7 @@ class SnapshotCounts:
     async def here(self, snapshot_id: str) -> dict[str, Any]:
         """The same, counted by this node."""
         if names.parse_snapshot(snapshot_id) is None:
-            raise BadInput(f"{snapshot_id!r:.80} is no id of a snapshot", remedy="GET /admin/snapshots")
+            raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
         if not await self._host.lane.run(lambda: self._host.env.disk.exists(directory)):
             raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 _ASK_TIMEOUT_S = 1.0
 _DAMAGED_THERE = (
-    "to mend it from another node: neumann-admin verify-checksums --admin URL, with the URL of {leader}; "
+    "to repair it from another node: neumann-admin verify-checksums --admin URL, with the URL of {leader}; "
     "if no node has a good copy: docs/runbook.md, Restore to a point in time, with --until latest"
 )
 _LAST_HEARD_S = 1.25  # a leader counts a member as up for a second after its last message
@@ -79,10 +79,10 @@ class Formation:
         except NeumannError:
             return None
         except (LookupError, TypeError, ValueError) as error:
-            log.warning("%s at %s gave an answer that can't be read: %r", node_id, address, error)
+            log.warning("%s at %s sent an invalid response: %r", node_id, address, error)
             return None
         if answer.node_id != node_id:
-            log.warning("%s answers where %s is configured (%s)", answer.node_id, node_id, address)
+            log.warning("%s responds where %s is configured (%s)", answer.node_id, node_id, address)
             return None
         return answer
 
@@ -186,7 +186,7 @@ class Formation:
             reuse = await self._lane.run(lambda: self._tables_aside(on_disk))
         fetched = await self._fetch(leader, reuse)
         await self._lane.run(lambda: self._settle(fetched, term))
-        log.info("joined %s as a learner behind %d", leader.leader, fetched.manifest.point.index)
+        log.info("joined %s as a learner after index %d", leader.leader, fetched.manifest.point.index)
 
     async def _announce(self, leader: Answer) -> int:
         """Get into the leader's configuration, and return the leader's term."""
@@ -195,14 +195,14 @@ class Formation:
         try:
             said = await self._env.net.call(leader.leader_address, "announce", asked, _ANNOUNCE_TIMEOUT_S)
         except NeumannError as error:
-            raise Unavailable(f"{leader.leader} could not take this node in: {error}") from error
+            raise Unavailable(f"{leader.leader} could not add this node: {error}") from error
         match said:
             case {"accepted": True, "term": int() as term}:
                 return term
             case {"accepted": False, "text": str() as text}:
                 remedy = str(said.get("remedy", ""))
-                raise Unavailable(f"{leader.leader} does not take this node in: {text}", remedy=remedy)
-        raise Unavailable(f"{leader.leader} gave an answer to announce that can't be read")
+                raise Unavailable(f"{leader.leader} refuses to add this node: {text}", remedy=remedy)
+        raise Unavailable(f"{leader.leader} sent an invalid response to announce")
 
     async def _fetch(self, leader: Answer, reuse: Sequence[str]) -> install.FetchedSnapshot:
         """Fetch the leader's newest snapshot. Unavailable, so that the caller tries again, if the leader has

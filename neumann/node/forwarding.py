@@ -148,7 +148,7 @@ class ForwardedWrites:
         cost = size + _TASK_BYTES
         if self._bytes and self._bytes + cost > self._bytes_max:
             text = f"{self._bytes} bytes of writes go to the leader already; the limit is {self._bytes_max}"
-            raise BackPressure(text, remedy="ask the leader itself, or send less at once")
+            raise BackPressure(text, remedy="connect to the leader directly, or send fewer concurrent writes")
         self._bytes += cost
         return cost
 
@@ -168,14 +168,14 @@ class ForwardedWrites:
         try:
             answer = await self._leader_calls.run(here, FORWARDED_WRITE, [raw], timeout_s, wait_s)
         except TimeoutError:
-            raise OutcomeUnknown(f"no answer within {timeout_s:g} s", remedy=_REMEDY) from None
+            raise OutcomeUnknown(f"no response within {timeout_s:g} s", remedy=_REMEDY) from None
         except OutcomeUnknown as error:
             error.remedy = error.remedy or _REMEDY
             raise
         match answer:
             case (int() as index, int() as outcome):
                 return index, outcome
-        raise OutcomeUnknown(f"the leader answered a write with {answer!r:.80}", remedy=_REMEDY)
+        raise OutcomeUnknown(f"invalid response from the leader to a write: {answer!r:.80}", remedy=_REMEDY)
 
 
 async def _commit_here(raw: bytes, ends_s: float, replica: Replica) -> tuple[int, int]:

@@ -86,11 +86,17 @@ class LineGuard:
             self._meeting = lines.meet(own, answers, self._meeting)
             winner = lines.winner(own, state.term_gaps, self._beside)
             if winner is not None:
-                why = f"{winner.node_id} serves {lines.describe(winner.history)}, when this line stood still"
+                why = (
+                    f"{winner.node_id} serves {lines.describe(winner.history)}, while this timeline was "
+                    "inactive"
+                )
                 await self._end(replica, winner, why)
             elif self._meeting is not None and self._meeting.is_over:
                 lower = self._meeting.lower
-                why = f"{lower.node_id} serves {lines.describe(lower.history)}, and ran on when this was made"
+                why = (
+                    f"{lower.node_id} serves {lines.describe(lower.history)}, and was active when this "
+                    "timeline was created"
+                )
                 await self._end(replica, lower, why)
         self.is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
         served, self.serves = self.serves, state.ended is not None or (self._meeting or winner) is None
@@ -123,7 +129,7 @@ class LineGuard:
         """Commit the last entry of this line. If that fails, the next round judges again."""
         self.is_ending, self.serves = True, False
         if lost := judgment.only_here(replica.manifest.history, replica.raft.last.index, successor.history):
-            why += f", without {lost} of this one"
+            why += f", which discards {lost} of this one"
         log.warning("timeline %s ends: %s", replica.identity.timeline, why)
         try:
             await replica.proposer.submit_special(Ended(successor.timeline, why))

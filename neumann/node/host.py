@@ -72,8 +72,8 @@ _AUDIT_S = 60.0
 _WATCH_S = 1.0
 _UNLED_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
-_MAKE_ROOM = "make room; it goes on by itself"
-_REJOIN_AGAIN = "make room; the node then joins as new, or runs as before: if it does, rejoin again"
+_MAKE_ROOM = "free disk space; the node resumes automatically"
+_REJOIN_AGAIN = "free disk space; the node then joins as new, or runs as before: if it does, rejoin again"
 
 
 class Host:
@@ -143,12 +143,14 @@ class Host:
         except (FileNotFoundError, NotADirectoryError) as error:
             if error.filename not in (self.paths.root, self.paths.lock):
                 raise
-            what = f"{self.paths.root} is no directory: it is below a file, or is one, or links to nothing"
+            what = f"{self.paths.root} is not a directory: it is below a file, or is one, or links to nothing"
             raise RefusedByState(what, remedy="name a directory as data_dir") from error
         except OSError as error:
             if not is_full(error):
                 raise
-            raise DiskFull(f"{self.paths.root}: no room on the disk: {error}", remedy="make room") from error
+            raise DiskFull(
+                f"{self.paths.root}: not enough disk space: {error}", remedy="free disk space"
+            ) from error
 
     def _finish_and_look(self) -> DiskState:
         finished = swap.finish_or_undo(self.env.disk, self.paths.root)
@@ -219,7 +221,7 @@ class Host:
         """Wait, and remember that a step may be half done. It is finished or undone before the next
         decision."""
         self._was_full, self._retry_s = True, _OPEN_AGAIN_S
-        decision = Decision(Action.WAIT, f"{self.paths.root}: no room on the disk: {error}", _MAKE_ROOM)
+        decision = Decision(Action.WAIT, f"{self.paths.root}: not enough disk space: {error}", _MAKE_ROOM)
         if decision != self.decision:
             log.error("%s; %s", decision.reason, decision.remedy)
         self.decision = decision
@@ -270,7 +272,7 @@ class Host:
         own = self.config.node.id
         return Decision(
             Action.WAIT,
-            f"no node has data, and {place} has backups of a cluster; a new one needs another place",
+            f"no node has data, and {place} has backups of a cluster; a new one needs another repository",
             f"stop {own}; neumann-admin wal-replay --repo {place} --until latest on {own}; start {own}",
             has_backups=True,
         )
@@ -347,7 +349,7 @@ class Host:
             return
         self.on_disk = self.on_disk._replace(whole=not damage)
         if damage:
-            log.error("no cluster can begin with the state of this node: %s", damage)
+            log.error("no cluster can be bootstrapped from the state of this node: %s", damage)
             self._check_at_ns = self.env.clock.monotonic_ns() + int(_CHECK_AGAIN_S * 1e9)
 
     async def _audit(self, replica: Replica) -> None:
@@ -356,7 +358,7 @@ class Host:
             try:
                 self.metrics.usage = await self.lane.run(partial(usage_of, self.env.disk, self.paths))
             except OSError as error:
-                log.info("what lies beside the live state is counted the next time: %s", error)
+                log.info("the size of aside/ will be measured later: %s", error)
             await asyncio.sleep(_AUDIT_S)
 
     # --- the end ----------------------------------------------------------------------------------
@@ -442,7 +444,7 @@ class Host:
         if not replica.raft.leader:
             return False, reason or "no leader", remedy or self._remedy_without_leader(replica)
         if not self.guard.serves:
-            return False, reason or "the peers are being asked for other timelines", remedy or "try again"
+            return False, reason or "checking the peers for other timelines", remedy or "try again"
         return True, "", ""
 
     def _remedy_without_leader(self, replica: Replica) -> str:
@@ -611,7 +613,7 @@ class Host:
         async with self._acting:
             on_disk = self._state_of(self.replica) if self.replica is not None else self.on_disk
             if not on_disk.vote and on_disk.data is None:
-                raise NotFound("this node has no state", remedy="it joins by itself")
+                raise NotFound("this node has no state", remedy="it joins automatically")
             refused = rejoin.refusal(on_disk, self.config.node.id, answers, is_stopped=False)
             if refused is not None:
                 raise refused
@@ -625,7 +627,9 @@ class Host:
     async def _leave(self, peer: Answer | None) -> None:
         """Close the replica, so that nobody counts on it, and ask the leader that `peer` knows for its final
         consent (node/rejoin.py). If the leader refuses, the replica is opened again."""
-        self.decision = Decision(Action.WAIT, "the leader is asked whether this node's state may go")
+        self.decision = Decision(
+            Action.WAIT, "waiting for the leader to confirm that this node's state can be set aside"
+        )
         replica = self.replica
         try:
             await self._close_replica(hand_over=True)

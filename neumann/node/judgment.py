@@ -59,7 +59,7 @@ def only_here(own: History, end_index: int, other: History) -> str:
     begins = [record.base_index for record in own.records[shared:]]
     begins.insert(0, other.records[shared].fork_index if len(other.records) > shared else ends[0])
     lost = [(begin, end - begin) for begin, end in zip(begins, ends, strict=True) if end > begin]
-    return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} behind index {begin}" for begin, n in lost)
+    return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
 
 
 def way_on(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str) -> str:
@@ -76,7 +76,7 @@ def way_on(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str
         steps = _FROM_A_BACKUP
     are = "is" if len(silent) == 1 else "are"
     places = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
-    return f"start {places}; if {_listed(silent)} {are} lost for good: {steps}"
+    return f"start {places}; if {_listed(silent)} {are} permanently lost: {steps}"
 
 
 def begin(holdings: Mapping[str, Holding], repo: str) -> str:
@@ -85,7 +85,7 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
     damaged = [n for n, held in holdings.items() if not held.whole]
     whole = [n for n, held in holdings.items() if held.whole and held.end > (0, 0)]
     if damaged and not whole and not repo:
-        return f"the state of {_listed(damaged)} is damaged, so restore a backup: {_FROM_A_BACKUP}"
+        return f"the state of {_listed(damaged)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
     first = max(sorted(holdings if repo or not damaged else whole), key=lambda n: holdings[n])
     own = holdings[first]
     if own.aside:
@@ -106,7 +106,7 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
 
 def after_beginning(first: str, others: Collection[str]) -> str:
     """What follows when a restore or init-cluster has made a new beginning on `first`."""
-    rest = f"; start {_listed(others)}, which join it, or say on /health what to type" if others else ""
+    rest = f"; start {_listed(others)}, which join it, or show the next step on /health" if others else ""
     return f"start {first}{rest}"
 
 

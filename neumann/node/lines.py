@@ -114,4 +114,4 @@ def meet(own: History, answers: Mapping[str, Answer], before: Meeting | None) ->
 def describe(history: History) -> str:
     """A line, for people."""
     newest = history.records[-1]
-    return f"timeline {newest.timeline}, made at {time_text(newest.time_ns)} ({newest.reason})"
+    return f"timeline {newest.timeline}, created at {time_text(newest.time_ns)} ({newest.reason})"

@@ -48,7 +48,7 @@ async def read_log(
     if (own.cluster_id, str(own.timeline)) != (cluster_id, timeline):
         raise WrongHistory(
             f"this is cluster {own.cluster_id.hex()} timeline {own.timeline}, and timeline {timeline} of "
-            f"{cluster_id.hex()} was asked for",
+            f"{cluster_id.hex()} was requested",
             remedy="it was restored, or is another one: run wal-receive again",
         )
     if not 0 < bytes_max <= _BYTES_MAX or not 0 <= wait_s <= _WAIT_S_MAX:
@@ -75,12 +75,12 @@ def _run_end(replica: Replica, after: LogPoint, reached: int, bytes_max: int) ->
     log = replica.raft.log
     if after.index < replica.wal.base.index:
         raise NotFound(
-            f"the log begins at {replica.wal.base.index + 1}, and {after.index + 1} was asked for",
-            remedy="it was dropped: begin another archive, with a snapshot",
+            f"the log starts at {replica.wal.base.index + 1}, and {after.index + 1} was requested",
+            remedy="it was dropped: start a new archive, with a snapshot",
         )
     found = log.end_at(after.index)
     if found is None or found.chain != after.chain:
-        raise WrongHistory(f"the log here does not go on from what is archived through {after.index}")
+        raise WrongHistory(f"the log here does not continue what is archived through {after.index}")
     return min(log.run_after(after.index, bytes_max, _FRAMES_MAX).last_index, reached)
 
 

@@ -183,7 +183,7 @@ class Node:
                 return await self.tables(stale)
             case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
                 return await self.admin.call(method, given)
-        raise BadInput(f"{method!r} with {len(params)} params is no method of this server")
+        raise BadInput(f"{method!r} with {len(params)} params is not a method of this server")
 
     async def _describe_snapshot(self, snapshot_id: str) -> dict[str, Any]:
         replica = self.host.running_replica()
@@ -223,7 +223,9 @@ class Node:
         match params:
             case _ if replica is None or not replica.leads:
                 leader = replica.raft.leader if replica is not None else ""
-                error = NotLeader("this node does not lead", remedy="try again", detail={"leader": leader})
+                error = NotLeader(
+                    "this node is not the leader", remedy="try again", detail={"leader": leader}
+                )
                 sink.failed((call_id,), error)
                 sink.flush()
             case (bytes() as raw,):

@@ -95,7 +95,7 @@ async def find_holders(
         try:
             match await asked:
                 case {"manifest": bytes() as data}:
-                    found = manifest_format.decode(data, f"the answer of {node_id}")
+                    found = manifest_format.decode(data, f"the response of {node_id}")
                     held[node_id] = layout_digest(found) == digest
         except NotFound:
             held[node_id] = False
@@ -180,7 +180,7 @@ def check_leads(replica: Replica) -> None:
     if (ended := replica.line_error()) is not None:
         raise ended
     if not replica.leads:
-        raise Unavailable("this node does not lead", remedy="try again: a leader is being found")
+        raise Unavailable("this node is not the leader", remedy="try again: a leader is being found")
 
 
 def check_term(replica: Replica, term: int, what: str) -> None:
@@ -251,7 +251,8 @@ async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
         raise BadInput(f"invalid reason {reason!r:.160}", remedy="give 1 to 128 bytes; the log records them")
     if replica.config.archives:
         raise RefusedByState(
-            f"{replica.identity.node_id} leads with an archive_command: archiving would restart immediately",
+            f"{replica.identity.node_id} is the leader and has an archive_command: archiving would restart "
+            "immediately",
             remedy="remove archive_command or protect on each node and run neumann-admin reload, then retry",
         )
     if not replica.state.archiving.on:
@@ -289,7 +290,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
     if not replica.config.archives:
         what = "archiving is paused" if is_on else "archiving is not on"
         raise RefusedByState(
-            f"{what}: {replica.identity.node_id} leads and has no archive_command",
+            f"{what}: {replica.identity.node_id} is the leader and has no archive_command",
             remedy="set [wal] archive_command on every node",
         )
     if replica.archiving.archiver.is_held:
@@ -379,7 +380,7 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
         if len(heard) < majority(len(rest)):
             raise RefusedByState(
                 f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
-                remedy="bring the others back first, or remove those that are lost",
+                remedy="restart the others first, or remove those that are lost",
             )
     await _change_members(replica, configuration.without(node_id))
     return _answer_after_removal(replica)
@@ -400,7 +401,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
         while raft.leader != to:
             gave_up = raft.role == "leader" and not raft.transferring
             if gave_up or raft.leader not in ("", own):
-                raise Unavailable(f"{to} did not take over; {raft.leader} leads", remedy="try again")
+                raise Unavailable(f"{to} did not take over; {raft.leader} is the leader", remedy="try again")
             if asyncio.get_running_loop().time() >= deadline:
                 raise OutcomeUnknown(
                     f"there is no known leader after {timeout_s:g} s; {to} may take over yet",

@@ -103,7 +103,7 @@ class Scans:
     ) -> ScanPage:
         """See Node.scan. `start` is inclusive, `stop` exclusive; both hold for reverse scans too."""
         if not table or SEPARATOR in table:
-            raise BadInput(f"{table!r} is no table name")
+            raise BadInput(f"invalid table name {table!r}")
         if not 0 < limit <= _LIMIT_MAX:
             raise BadInput(f"limit {limit}", remedy=f"1 to {_LIMIT_MAX}; use the cursor for more")
         low, high = scan_range(table, start, stop, prefix)

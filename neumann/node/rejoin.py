@@ -78,10 +78,11 @@ def refusal(
         text = f"{node_id} is the only voter of its cluster: its state may be the only one"
     elif needed_by:
         text = (
-            f"{needed_by} leads, and does not know a majority of voters without {node_id} that has caught up"
+            f"{needed_by} is the leader, and does not know a majority of voters without {node_id} that has "
+            "caught up"
         )
     elif answers or not is_stopped:
-        text = f"nobody else leads the cluster of {node_id}: its state may be part of the only majority"
+        text = f"the cluster of {node_id} has no other leader: its state may be part of the only majority"
     else:
         return None
     return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY)
@@ -157,15 +158,18 @@ async def ask_to_leave(net: Net, peer: Answer, departure: Departure) -> None:
         said = await net.call(peer.leader_address, "leave", asked, _ANSWER_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown) as error:
         raise Unavailable(
-            f"{peer.leader} did not say that this node's state may go: {error.message}; nothing was changed",
+            f"{peer.leader} did not confirm that this node's state can be set aside: {error.message}; "
+            "nothing was changed",
             remedy="try again",
         ) from error
     match said:
         case {"text": ""}:
             return
         case {"text": str() as text}:
-            raise RefusedByState(f"{peer.leader} leads, and {text}; nothing was changed", remedy="try again")
-    raise Unavailable(f"{peer.leader} gave an answer to leave that can't be read", remedy="try again")
+            raise RefusedByState(
+                f"{peer.leader} is the leader, and {text}; nothing was changed", remedy="try again"
+            )
+    raise Unavailable(f"{peer.leader} sent an invalid response to leave", remedy="try again")
 
 
 async def answer_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
@@ -193,20 +197,20 @@ def _objection(replica: Replica, departure: Departure) -> str:
     raft = replica.raft
     if departure.term > raft.term:
         return (
-            f"its term {raft.term} is older than {departure.term}, in which {departure.node_id} answered "
-            "(neumann-admin leader-transfer begins another)"
+            f"its term {raft.term} is older than {departure.term}, in which {departure.node_id} responded "
+            "(neumann-admin leader-transfer begins a new term)"
         )
     if departure.node_id == raft.node_id:
         return "is that node itself"
     if raft.configuration_pending:
-        return "a change of the membership is on its way"
+        return "a membership change is in progress"
     named = raft.configuration.member(departure.node_id)
     if named is None or named.storage_id != departure.storage_id:
         return ""  # another storage has its place, or it was removed: nobody counts on it
     if departure.address and replica.silent_ns(departure.node_id) < _MOVED_SILENT_NS:
         return (
-            f"{departure.node_id} still answers at {named.address}: what is at {departure.address} is a copy "
-            "of its disk, and can be deleted"
+            f"{departure.node_id} still responds at {named.address}: what is at {departure.address} is a "
+            "copy of its disk, and can be deleted"
         )
     voters = raft.configuration.voters
     there = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]

@@ -165,7 +165,7 @@ def decide(
         listed = ", ".join(on_disk.foreign[:3])
         return Decision(
             Action.REFUSE,
-            f"the data directory holds what is not ours: {listed}",
+            f"the data directory contains unknown files: {listed}",
             "give the node an empty directory, or move that away",
         )
     if on_disk.diverged or on_disk.damage:
@@ -185,13 +185,17 @@ def decide(
         return _join(on_disk, leading)
     remedy = remedy_without_leader(on_disk, node_id, peers, answers, repo)
     if on_disk.unreadable:
-        return Decision(Action.WAIT, f"{on_disk.unreadable}, so it joins anew, and nobody leads", remedy)
+        return Decision(
+            Action.WAIT, f"{on_disk.unreadable}, so it must rejoin, and there is no leader", remedy
+        )
     if voting := sorted(a.node_id for a in answers.values() if a.vote):
-        return Decision(Action.WAIT, f"{', '.join(voting)} has a vote, and nobody leads yet", remedy)
+        return Decision(
+            Action.WAIT, f"no quorum: {', '.join(voting)} has a vote, but there is no leader yet", remedy
+        )
     if bootstrap:
         return _form(on_disk, node_id, peers, answers, remedy)
     if on_disk.data is not None:
-        return Decision(Action.WAIT, "data without a vote, and nobody leads", remedy)
+        return Decision(Action.WAIT, "data without a vote, and there is no leader", remedy)
     return Decision(Action.WAIT, "no data, and no peer leads a cluster that lists this node", remedy)
 
 
@@ -267,7 +271,7 @@ def _moved(
     remedy = remedy_for_damage(on_disk, node_id, peers, answers, repo)
     if any(a.leader for a in answers.values()):
         return Decision(Action.WAIT, reason, f"{remedy}; if this is a copy of its disk: delete it")
-    return Decision(Action.WAIT, f"{reason}; nobody leads it", remedy)
+    return Decision(Action.WAIT, f"{reason}; its cluster has no leader", remedy)
 
 
 def remedy_for_damage(
@@ -305,7 +309,7 @@ def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, Answer])
     return Decision(
         Action.WAIT,
         f"{node_id} was removed from the cluster: {denying.leader} leads {others}",
-        f"to take it in again: neumann-admin member-add {node_id}=HOST:PORT on one of them",
+        f"to add it again: neumann-admin member-add {node_id}=HOST:PORT on one of them",
     )
 
 
@@ -322,7 +326,7 @@ def _join(on_disk: DiskState, leading: list[Answer]) -> Decision:
     if not inviting:
         return Decision(
             Action.WAIT,
-            f"{leading[0].node_id} knows a leader, but this node is in nobody's `peers`",
+            f"{leading[0].node_id} knows a leader, but this node is not in any member's `peers`",
             "add it to the leader's peers, or neumann-admin member-add",
         )
     chosen = min(inviting, key=lambda a: a.node_id)
@@ -333,7 +337,7 @@ def _join(on_disk: DiskState, leading: list[Answer]) -> Decision:
             "move the data away, or point `peers` at the other cluster",
         )
     lost = _only_here(on_disk, chosen.history) if chosen.history else ""
-    without = f", without {lost} of this node" if lost else ""
+    without = f"; joining discards {lost} of this node" if lost else ""
     return Decision(Action.JOIN, f"{chosen.leader} leads {_name(chosen.history)}{without}", leader=chosen)
 
 
@@ -344,7 +348,7 @@ def _form(
     have answered."""
     silent = sorted(peers.keys() - answers)
     if silent:
-        reason = f"waiting for an answer of {', '.join(silent)}"
+        reason = f"waiting for a response from {', '.join(silent)}"
         return Decision(Action.WAIT, reason, remedy)
     everybody = frozenset({node_id, *peers})
     for answer in answers.values():
@@ -373,7 +377,7 @@ def _smallest(node_id: str, everybody: frozenset[str], action: Action, reason: s
     first = min(everybody)
     if node_id == first:
         return Decision(action, reason)
-    return Decision(Action.WAIT, f"{reason}; {first} begins, and this node joins it")
+    return Decision(Action.WAIT, f"{reason}; {first} bootstraps, and this node joins it")
 
 
 def _data_text(data: Data | None) -> str:

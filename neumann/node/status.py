@@ -164,7 +164,7 @@ def verdict(
     if (refusal := replica.write_gate()) is not None:
         problems.append((refusal.message, refusal.remedy or _WAIT))
     spare = max(0, len({*voters} - {*silent, *full, *behind}) - majority(len(voters)))
-    redundancy = f"a write now survives the loss of {spare} of {len(voters)} nodes"
+    redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
     if len(voters) == 1:
         redundancy = "single node, no redundancy"
     if not problems:

@@ -177,7 +177,7 @@ class Raft:
                     self._follow(self._state.term, "", "")
                     self._election.restart_timer()
         elif not self._leadership.tick():
-            self._follow(self._state.term, "", "no answer from a majority in an election timeout")
+            self._follow(self._state.term, "", "no response from a majority in an election timeout")
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
         """Take a message from `sender`, a node id; `incarnation` says exactly which start of it."""
@@ -425,4 +425,4 @@ class Raft:
         committed = state.memberships.index <= state.commit_index
         if self._leadership is not None and committed:
             self._leadership.abdicate()
-            self._follow(state.term, "", "this node is no voter any more")
+            self._follow(state.term, "", "this node is no longer a voter")

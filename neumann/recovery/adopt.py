@@ -141,8 +141,8 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
     if newer:
         older = f"init-cluster --snapshot {found[0].manifest.snapshot_id} goes back; or " if found else ""
         raise Corrupt(
-            f"{newer[-1]} is damaged, or files of it are missing",
-            remedy=f"{older}bring back what is missing from a backup",
+            f"{newer[-1]} is corrupt or incomplete",
+            remedy=f"{older}restore the missing files from a backup",
         )
     return found[0].manifest if found else None
 

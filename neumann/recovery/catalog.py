@@ -634,7 +634,7 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
         found.append(
             ArchiveGap(
                 f"timeline {timeline}: its history file is missing from the archive",
-                remedy=f"copy raft/{names.history_name(timeline)} there, from where the leader's data lie",
+                remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
             )
         )
     return found

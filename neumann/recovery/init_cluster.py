@@ -109,9 +109,7 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
                 return await _adopt(env, paths, request)
             return await _new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
         if request.new_timeline:
-            raise RefusedByState(
-                f"{paths.root} is no member of a cluster", remedy="leave --new-timeline away"
-            )
+            raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
         if request.snapshot_id or newest_data(disk, paths) is not None:
             return await _adopt(env, paths, request)
         return await _create(env, paths, request)
@@ -130,7 +128,7 @@ def _refuse_unknown(disk: Disk, paths: Paths) -> None:
             remedy=f"move {nested}/* to {paths.root}/, and what else is there away: {', '.join(unknown)}",
         )
     raise RefusedByState(
-        f"{paths.root} holds what is not ours: {', '.join(unknown)}", remedy="move it elsewhere first"
+        f"{paths.root} contains unknown files: {', '.join(unknown)}", remedy="move it elsewhere first"
     )
 
 
@@ -139,7 +137,7 @@ def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
     if manifest is None or manifest.configuration.voters != (node_id,):
         raise RefusedByState(
             f"{paths.root} is the state of a member, which init-cluster does not replace",
-            remedy="start the node; if the majority of its cluster is lost for good, use --new-timeline",
+            remedy="start the node; if its cluster has permanently lost quorum, use --new-timeline",
         )
     history = manifest.history
     text = (
@@ -179,13 +177,13 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
             holding.append(node_id)
     if voting:
         raise RefusedByState(
-            f"{', '.join(voting)} has a vote in a cluster that nobody leads; an empty one would replace it",
-            remedy="start this node as it is: it joins when somebody leads; its /health says what to do",
+            f"{', '.join(voting)} votes in a cluster without quorum; an empty one would replace it",
+            remedy="start this node as it is: it joins once there is a leader; /health shows what to do",
         )
     if holding:
         raise RefusedByState(
             f"{', '.join(holding)} has data, which an empty cluster would replace",
-            remedy="begin the cluster there, and start this node as it is; or move those data away first",
+            remedy="bootstrap the cluster there, and start this node as it is; or move those data away first",
         )
 
 
@@ -242,8 +240,9 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     adopted = begin_timeline(env, paths, reached, request.voter, fork)
     text = (
         f"adopted this member's state up to {reached.point.index}, {adopted.content.rows} rows, last write "
-        f"{time_text(reached.time_ns)}. What may be lost: writes behind that point which the other members "
-        f"acknowledged. What may be new: writes of the last {replay.entries} entries that nobody acknowledged"
+        f"{time_text(reached.time_ns)}. What may be lost: writes after that point which the other members "
+        f"acknowledged. What may be new: writes of the last {replay.entries} entries that were never "
+        "acknowledged"
     )
     return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted)
 

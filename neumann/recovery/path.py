@@ -232,7 +232,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
         if damaged:
             raise damaged[0].error
         raise ArchiveGap(
-            f"nothing tells where timeline {min(orphans)} came from: its history file is missing",
+            f"the parent of timeline {min(orphans)} is unknown: its history file is missing",
             remedy="copy the .history files too, or name a --timeline that is known",
         )
     if not catalog.histories:
@@ -374,7 +374,7 @@ def _refusal(
 ) -> NeumannError:
     if reach.error is not None:
         if isinstance(reach.error, ArchiveGap):
-            reach.error.remedy = f"{_recoverable(catalog, snapshots, line)}; or bring back the missing files"
+            reach.error.remedy = f"{_recoverable(catalog, snapshots, line)}; or restore the missing files"
         return reach.error
     end = f"{time_text(reach.time_ns)} (index {reach.cursor.index})"
     what = f"{target.text} is after the archive's end, {end}"
@@ -391,7 +391,7 @@ def _outside(
 
 def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], line: list[Stretch]) -> str:
     found = windows(catalog, snapshots, line[-1].history)
-    return "recoverable: " + (", ".join(map(str, found)) or "nothing: there is no snapshot to begin with")
+    return "recoverable: " + (", ".join(map(str, found)) or "nothing: there is no base snapshot")
 
 
 def follow_log(
@@ -580,7 +580,7 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
     return WrongHistory(
         f"{segment.path} does not continue the log that ends at index {cursor.index}, term {cursor.term}: "
         "they are of different histories",
-        remedy="remove from the source what does not belong to this cluster's line of history",
+        remedy="remove the files of other clusters and timelines from the source",
     )
 
 
@@ -672,7 +672,7 @@ def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: His
     newest, rejected = _newest_uncontradicted(catalog, _on_line(snapshots, line))
     if newest is None:
         return next(iter(rejected), None) or _outside(
-            catalog, snapshots, line, f"there is no snapshot to begin timeline {history.timeline} with"
+            catalog, snapshots, line, f"there is no base snapshot for timeline {history.timeline}"
         )
     reach = follow_log(catalog, line, newest, Stop(), bodies=False)
     return None if reach.complete else _refusal(catalog, snapshots, line, LATEST, reach)
@@ -694,7 +694,7 @@ def empty_snapshots(catalog: Catalog, snapshots: Sequence[Snapshot], block_bytes
     is nothing else to begin with."""
     roots = {h.records[0]: h.cluster_id for h in catalog.histories.values() if h.records[0].base_index == 0}
     return [
-        Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty beginning")
+        Snapshot(_empty(History(cluster_id, (first,)), block_bytes), "", "the empty initial state")
         for first, cluster_id in roots.items()
         if not snapshots or 1 in catalog.first_indexes(first.timeline)[:1]
     ]

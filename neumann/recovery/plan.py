@@ -154,7 +154,7 @@ def check_place(env: Env, plan: Plan) -> None:
             raise ArchiveGap(f"it ends at index {index} of timeline {timeline}")
     except NeumannError as error:
         error.message = f"{request.repo} alone is not enough for another machine: {error.message}"
-        here = f"here the restore can begin with {directory}: the same command without --dry-run"
+        here = f"here the restore can start from {directory}: the same command without --dry-run"
         error.remedy = "; ".join(filter(None, [error.remedy, here]))
         raise
     finally:
@@ -253,8 +253,8 @@ def _find_sound_path(
                 check_tables(files, snapshot.directory, snapshot.manifest)
             return path
         except (Corrupt, FileNotFoundError) as error:
-            notes.append(f"snapshot {snapshot.manifest.snapshot_id} is damaged and not used: {error}")
-            damage = damage or Corrupt(f"{snapshot.kind} {snapshot.directory} is damaged: {error}")
+            notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
+            damage = damage or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
             snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
 
 
@@ -306,7 +306,7 @@ def _check_room(plan: Plan) -> None:
         return
     raise DiskFull(
         f"{plan.request.root} has {plan.free_bytes} bytes free and {plan.needed_bytes} are needed",
-        remedy="make room, or name a --to DIR on another disk; aside-list shows what restores have set "
+        remedy="free disk space, or name a --to DIR on another disk; aside-list shows what restores have set "
         "aside, and aside-delete ID deletes it",
     )
 
@@ -352,7 +352,7 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     for parent, child in pairwise(cut.history.records):
         if timelines.has_writes(catalog, parent.timeline, after_index=child.fork_index):
             notes.append(
-                f"what was written on timeline {parent.timeline} behind index {child.fork_index} was left by "
+                f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
                 f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
             )
     for history in catalog.histories.values():
@@ -363,7 +363,7 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
         ):
             notes.append(
                 f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "
-                f"what was written behind index {child.fork_index}"
+                f"what was written after index {child.fork_index}"
             )
     return notes
 
@@ -375,8 +375,8 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
         if timelines.line_of(catalog, path.target).timeline == timeline:
             return []
     return [
-        f"the cluster that runs means timeline {timeline}; when it is stopped for the restore, add "
-        f"--timeline {timeline}"
+        f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "
+        f"{timeline}"
     ]
 
 
@@ -392,8 +392,10 @@ def _notes_on_local_log(disk: Disk, paths: Paths, path: RecoveryPath) -> list[st
             return []
         end = own.scan(newest, bodies=False).last.index
     except (NeumannError, OSError) as error:
-        return [f"the log in {paths.wal} can't be read, and may go on behind index {path.cut.index}: {error}"]
+        return [
+            f"the log in {paths.wal} can't be read, and may continue after index {path.cut.index}: {error}"
+        ]
     return [
-        f"the log in {paths.root} goes on to index {end}, committed or not: --include-tail {paths.root} "
+        f"the log in {paths.root} continues to index {end}, committed or not: --include-tail {paths.root} "
         "takes it; where the cluster runs, archive-flush archives it"
     ]

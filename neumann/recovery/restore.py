@@ -146,12 +146,16 @@ def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSEr
     if isinstance(error, FileNotFoundError):
         return Unavailable(
             f"{error.filename} was there when this was planned, and is gone; {paths.root} is unchanged",
-            remedy="run it again: it plans anew with what is there",
+            remedy="run it again: it computes a new plan",
         )
     if isinstance(error, OSError) and error.errno in FULL:
-        return DiskFull(f"{paths.root}: {error.strerror}; what was there is unchanged", remedy="make room")
+        return DiskFull(
+            f"{paths.root}: {error.strerror}; what was there is unchanged", remedy="free disk space"
+        )
     if isinstance(error, DiskFull):  # of a helper
-        return DiskFull(f"{paths.root}: {error.message}; what was there is unchanged", remedy="make room")
+        return DiskFull(
+            f"{paths.root}: {error.message}; what was there is unchanged", remedy="free disk space"
+        )
     return error
 
 
@@ -167,10 +171,10 @@ def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
     rest may have new entries, and is not replaced without `--again`."""
     catalog = Catalog(disk, paths.wal)
     if what := _find_damage(disk, paths, catalog, done):
-        anew = "name a new directory" if is_to else "--again restores it anew, and sets aside what is left"
+        anew = "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
         made = time_text(done.made_ns, 3)
         raise RefusedByState(
-            f"{paths.root} was brought to this point at {made}, and is not whole: {what}", remedy=anew
+            f"{paths.root} was restored to this point at {made}, and is not intact: {what}", remedy=anew
         )
     return catalog.scan(catalog.segments(done.timeline)[-1], bodies=False).last.index
 
@@ -189,7 +193,7 @@ def _find_damage(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> 
         return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {done.timeline}"
     log = catalog.segments(done.timeline)
     if not log or log[0].previous.index > manifest.point.index:
-        return f"{paths.wal} does not hold the log behind index {manifest.point.index}"
+        return f"{paths.wal} does not hold the log after index {manifest.point.index}"
     return ""
 
 
@@ -220,7 +224,7 @@ async def ask_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Pe
         if said["serves"]:
             alive.append(f"{node_id} at {address}")
         if said.get("history"):
-            history = history_format.decode(bytes(said["history"]), f"the answer of {node_id}")
+            history = history_format.decode(bytes(said["history"]), f"the response of {node_id}")
             seen |= Seen.of(history)
 
     await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
@@ -234,7 +238,7 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
     if index not in (None, now):
         raise RefusedByState(
             f"the log in {paths.root} ends at {now}, and ended at {index} when this was advised",
-            remedy="start the node, and see what it says now",
+            remedy="start the node, and check its current status",
         )
 
 

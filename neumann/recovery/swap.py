@@ -84,7 +84,7 @@ def rejoin(disk: Disk, root: str, now_ns: int, may_go: Callable[[], None] = lamb
     finally:
         release()
     if not aside_id:
-        raise NotFound(f"{root} holds no state", remedy="start the node: it joins the cluster by itself")
+        raise NotFound(f"{root} holds no state", remedy="start the node: it joins the cluster automatically")
     return aside_id
 
 
@@ -172,7 +172,7 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
 def find_aside(disk: Disk, root: str, aside_id: str) -> Aside:
     """The old state with this id. BadInput for what can't be an id, NotFound for an unknown one."""
     if not aside_id or "/" in aside_id or aside_id.startswith("."):
-        raise BadInput(f"{aside_id!r} is no aside id", remedy=_REMEDY)
+        raise BadInput(f"invalid aside id {aside_id!r}", remedy=_REMEDY)
     for found in list_aside(disk, root):
         if found.id == aside_id:
             return found

@@ -84,7 +84,7 @@ def parse_target(
     assert until is not None
     if until == _LATEST:
         if exclusive:
-            raise BadInput("--exclusive needs a target that names one moment; latest does not")
+            raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
     time_ns = parse_time(until, now_ns)
     text = f"{time_text(time_ns)} ({until})" if _AGO.fullmatch(until.strip()) else until
@@ -105,20 +105,20 @@ def parse_time(text: str, now_ns: int = 0) -> int:
             return mktime_tz(parsed) * NS_PER_S
     match = _TIME.fullmatch(text)
     if match is None:
-        raise BadInput(f"{text!r} is no time", remedy=_LIKE)
+        raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
     year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()
     written = f"{year}-{month}-{day}T{hour}:{minute}:{second or '00'}"
     if utc is None and offset_h is None:
         exact = written + (f".{fraction}" if fraction else "")
         why = f"the zone {zone} has no fixed offset" if zone else "it has no time zone"
         raise BadInput(
-            f"{text!r} names no moment: {why}",
+            f"ambiguous time {text!r}: {why}",
             remedy=f"write {exact}Z if that is UTC, or {exact}+01:00 with the offset of your zone",
         )
     try:
         whole = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
     except ValueError as error:
-        raise BadInput(f"{text!r} is no time: {error}", remedy=_LIKE) from error
+        raise BadInput(f"invalid time {text!r}: {error}", remedy=_LIKE) from error
     seconds = int(whole.timestamp())
     if seconds < 0:
         raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)

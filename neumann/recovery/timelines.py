@@ -74,7 +74,7 @@ def position_of_index(line: list[Stretch], index: int) -> Position:
     after = line[len(before)]
     raise BadInput(
         f"no entry has index {index}: timeline {before[-1].timeline} was left at {before[-1].fork_index}, "
-        f"and {after.timeline} begins behind {after.base.index}",
+        f"and {after.timeline} starts after {after.base.index}",
         remedy=f"{before[-1].fork_index} and {after.base.index} name the same rows",
     )
 
@@ -146,8 +146,8 @@ def line_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     chosen = found[-1]
     if not own and (others := _rivals(catalog, lines, chosen, until_ns)):
         what = (
-            f"{target.text} may mean either of {len(others) + 1} timelines: clients went on writing on an "
-            "older one after the newest was made"
+            f"{target.text} may mean either of {len(others) + 1} timelines: clients kept writing to an "
+            "older one after the newest was created"
         )
         raise _choice(catalog, what, [*others, chosen], chosen.made_ns, until_ns)
     return chosen
@@ -197,7 +197,7 @@ def _choice(catalog: Catalog, what: str, lines: list[Lineage], after_ns: int, un
         last_ns[entry.timeline] = entry.time_ns
     since = f"since {time_text(after_ns)}" if after_ns else "in all"
     told = [
-        f"{line.timeline}, made {time_text(line.history.records[-1].time_ns)}, "
+        f"{line.timeline}, created {time_text(line.history.records[-1].time_ns)}, "
         + (f"{rows[line.timeline]} rows {since}, the last {time_text(last)}" if last else "no rows")
         for line in lines
         for last in [last_ns.get(line.timeline, 0)]

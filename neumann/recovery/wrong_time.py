@@ -118,7 +118,7 @@ def refuse_wrong_time(catalog: Catalog, path: RecoveryPath) -> None:
         if stretch.has(target.time_ns):
             first, last = stretch.marks[0].index, stretch.marks[-1].index
             raise BeyondArchive(
-                f"{target.text} names no moment: the time of the entries {first}..{last} is wrong by up to "
-                f"{stretch.error_s:.0f} s, because a clock was",
+                f"cannot restore to {target.text}: timestamps of entries {first}..{last} are unreliable "
+                f"(clock skew of up to {stretch.error_s:.0f} s)",
                 remedy=f"choose by index: {'; or '.join(map(str, stretch.around(target.time_ns)))}",
             )

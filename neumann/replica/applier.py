@@ -313,7 +313,7 @@ class Applier:
                 self._run()  # a truncation, behind these frames, blocked the read: try again
                 return
             if error is not None or not frames:
-                missing = Corrupt(f"committed entries behind {after} can't be read back from the log")
+                missing = Corrupt(f"committed entries after {after} can't be read back from the log")
                 self._context.fail(error or missing)
                 return
             for frame in frames:

@@ -137,7 +137,7 @@ class LeaderArchiving:
         why = self.archiver.status.last_error or "archive_command has not ended yet"
         if 0 < own.archive_lag_max_s < lag.seconds:
             text = f"the archive is {lag.seconds:.1f} s behind, above the {own.archive_lag_max_s:g} s allowed"
-            return BackPressure(f"{text}: {why}", remedy="writes go on by themselves when it catches up")
+            return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
         if not 0 < own.archive_backlog_bytes_max < lag.bytes:
             return None
         text = f"{lag.bytes} bytes of log wait for the archive, above archive_backlog_bytes_max"
@@ -145,7 +145,7 @@ class LeaderArchiving:
             self._break(f"{text} {own.archive_backlog_bytes_max}")
             return None
         text = f"{text} {own.archive_backlog_bytes_max}: {why}"
-        return BackPressure(text, remedy="writes go on by themselves when it catches up")
+        return BackPressure(text, remedy="writes resume automatically when it catches up")
 
     def _break(self, reason: str) -> None:
         if self._context.leads and (self._breaking is None or self._breaking.done()):
@@ -354,7 +354,7 @@ class ReplicaLog:
 
     async def propose(self, special: Archived | Break) -> int:
         if not self._context.leads:
-            raise OutcomeUnknown("this node does not lead any more")
+            raise OutcomeUnknown("this node is no longer the leader")
         return await self._proposer.submit_special(special)
 
     def close(self) -> None:
@@ -417,7 +417,7 @@ async def _ask_for_segment(
             return name, size, begin, end
         case () | []:
             return ()
-    raise Corrupt(f"{peer.node_id} answered segment.find with {answer!r:.80}")
+    raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {answer!r:.80}")
 
 
 def _check_segment(context: Context, path: str, name: str, end: int) -> None:

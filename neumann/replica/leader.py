@@ -155,7 +155,7 @@ class Duties:
                 levels.append(state.status.feature_level if state is not None and is_recent else 0)
         level = max(current, min(levels))
         if level > current:
-            log.info("all members know feature level %d: the cluster goes over to it", level)
+            log.info("all members support feature level %d: upgrading the cluster to it", level)
         return level
 
     def _snapshot_due(self) -> bool:
@@ -226,7 +226,7 @@ class Duties:
         if pause is None or self._resume_index > self._applier.applied_index:
             return
         if self._clock.elapsed_ns() >= self._pause_ends_ns:
-            log.warning("the pause by %s has reached its limit; writes go on", pause.owner)
+            log.warning("the pause by %s has reached its limit; writes resume", pause.owner)
             self._resume_index = self._proposer.propose_now(Resume("expired"))
 
 
@@ -312,7 +312,7 @@ class Membership:
         wanted = Member(node_id, storage_id, address, LEARNER)
         if known is None or (known.role == LEARNER and known != wanted):
             await self._change(configuration.with_member(wanted))
-            log.info("took in %s at %s as a learner", node_id, address)
+            log.info("added %s at %s as a learner", node_id, address)
         return {"accepted": True, "text": "", "term": self._raft.term}
 
     async def move(self, member: Member, address: str) -> None:
@@ -342,14 +342,14 @@ class Membership:
         if known.role == VOTER and known.storage_id != storage_id and not self._peers.is_silent(node_id):
             return (
                 f"{node_id} is a voter with the storage {known.storage_id.hex()}, heard "
-                f"{self._peers.silent_ns(node_id) / 1e9:.1f} s ago: its place is free once that has been "
-                f"silent for {self._peers.silence_ns / 1e9:g} s"
+                f"{self._peers.silent_ns(node_id) / 1000000000.0:.1f} s ago: it can be replaced once that "
+                f"has been silent for {self._peers.silence_ns / 1000000000.0:g} s"
             ), "wait"
         return "", ""
 
     async def _change(self, configuration: Configuration) -> None:
         if self._raft.configuration_pending:
-            raise Unavailable("another change of the membership is on its way", remedy="try again")
+            raise Unavailable("another membership change is in progress", remedy="try again")
         await self._proposer.submit_change(configuration)
 
     # --- replacing -------------------------------------------------------------------------------
@@ -364,7 +364,7 @@ class Membership:
             if member.role == VOTER and not self._caught_up(node_id, state, now_ns):
                 continue
             log.warning(
-                "%s comes back with another disk: storage %s takes the place of %s",
+                "%s comes back with another disk: storage %s replaces %s",
                 node_id,
                 state.storage_id.hex(),
                 member.storage_id.hex() or "none",

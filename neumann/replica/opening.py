@@ -41,12 +41,12 @@ from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest
 log = logging.getLogger(__name__)
 
 _WAL_REPLAY = (
-    "nothing was changed; this is the only voter, so nobody can supply it: restore it with neumann-admin "
+    "nothing was changed; this is the only voter, so no peer can supply it: restore it with neumann-admin "
     "wal-replay from the archive"
 )
 _PUT_THERE = (
-    "to go on with what was put there: stop the node, move raft/ away, then neumann-admin init-cluster "
-    "--bootstrap; to go on as a member of the cluster: neumann-admin rejoin"
+    "to continue with what was put there: stop the node, move raft/ away, then neumann-admin init-cluster "
+    "--bootstrap; to continue as a member of the cluster: neumann-admin rejoin"
 )
 
 
@@ -220,7 +220,7 @@ def _manifest_before(disk: Disk, paths: Paths, manifest: Manifest, error: ShortO
     if before is None or before.history != manifest.history:
         raise error
     log.error(
-        "%s: the node goes back from snapshot %s to %s, and makes the newer one again",
+        "%s: the node falls back from snapshot %s to %s, and rebuilds the newer one",
         error.message,
         manifest.snapshot_id,
         before.snapshot_id,
@@ -233,7 +233,7 @@ def _read_required(disk: Disk, path: str) -> bytes:
         return read_file(disk, path)
     except FileNotFoundError:
         raise Corrupt(
-            f"{path} is missing, and a vote lies beside it",
+            f"{path} is missing, but a vote file exists",
             remedy="neumann-admin rejoin sets this state aside and joins the cluster as new",
         ) from None
 
@@ -271,7 +271,7 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
         publish.put_back(disk, paths, published)
         write_manifest(disk, paths.store, published.manifest)
         return published.manifest
-    log.error("%s: the node goes on from snapshot %s and its log", damage, manifest.snapshot_id)
+    log.error("%s: the node resumes from snapshot %s and its log", damage, manifest.snapshot_id)
     return manifest
 
 
@@ -299,8 +299,8 @@ def _check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: Syn
     newer = names.manifest_name(mark.manifest_index, mark.manifest_term)
     if manifest.point.index < mark.manifest_index and not disk.exists(f"{paths.store}/{newer}"):
         raise RefusedByState(
-            f"somebody put an older store here: {paths.store} is at {manifest.point.index}, and this node "
-            f"had one at {mark.manifest_index} and a log up to {mark.index}",
+            f"the store was replaced by an older one: {paths.store} is at {manifest.point.index}, and this "
+            f"node had one at {mark.manifest_index} and a log up to {mark.index}",
             remedy=_PUT_THERE,
         )
 
@@ -324,18 +324,18 @@ def _open_log(
         log_loss,
     )
     if recovery.cut is not None:
-        what = "what was damaged" if log_loss.losses else "a torn batch"
+        what = "corrupt data" if log_loss.losses else "a torn batch"
         log.warning("cut %s off the log: %s", what, recovery.cut)
     if recovery.before:
         log.error(
-            "the log is damaged below the newest snapshot, %s: it is taken up behind entry %d; the %d files "
-            "before are mended from a peer",
+            "the log is corrupt before the newest snapshot, %s: resuming after entry %d; the %d earlier "
+            "files will be repaired from a peer",
             manifest.snapshot_id,
             wal.base.index,
             len(recovery.before),
         )
     for path in recovery.mended:
-        log.error("%s: its header was damaged and was written anew", path)
+        log.error("%s: its header was corrupt and has been rewritten", path)
     for name in recovery.strays:
         log.warning("set aside %s: it does not belong to this log", name)
     assert wal.end_at(point.index) == point, "classify.py has a row for this"

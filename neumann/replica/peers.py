@@ -116,7 +116,7 @@ class Peers:
         def done(frames: bytes | None, error: BaseException | None) -> None:
             reading.remove(message)
             if error is not None or frames is None:
-                log.warning("entries behind %d can't be sent: %s", message.prev_index, error)
+                log.warning("entries after %d can't be sent: %s", message.prev_index, error)
                 return
             self._net.send(address, message_format.encode(self._envelope(message), frames))
 
@@ -197,7 +197,7 @@ class Peers:
             self._refuse(
                 "timeline",
                 f"{envelope.node_id} is on timeline {envelope.timeline}, this node on {own.timeline}; "
-                "/health of both says which one goes on",
+                "/health of both shows which one continues",
             )
             return None
         return envelope
@@ -264,8 +264,8 @@ class Peers:
             return None
         listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))
         return DiskFull(
-            f"no majority of the voters has room: {listed}, and {free_bytes_min} are kept free",
-            remedy="make room there; writes go on by themselves",
+            f"no majority of the voters has enough disk space: {listed}, and {free_bytes_min} are kept free",
+            remedy="free disk space there; writes resume automatically",
         )
 
     def without_room(self, free_bytes_min: int) -> dict[str, int]:

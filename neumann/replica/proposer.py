@@ -76,7 +76,7 @@ class Proposer:
         if unanswered and unanswered + cost > self._unanswered_bytes_max:
             text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
             self._refuse(
-                sink, ids, commands, BackPressure(text, remedy="wait for answers before sending more")
+                sink, ids, commands, BackPressure(text, remedy="wait for responses before sending more")
             )
             return
         self._unanswered_bytes += cost

@@ -165,7 +165,7 @@ class Reader:
             self._waiting_bytes += cost
             return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost)
         text = f"{waiting} bytes of reads wait already; the limit is {self._waiting_bytes_max}"
-        sink.failed(ids, BackPressure(text, remedy="wait for answers before sending more"))
+        sink.failed(ids, BackPressure(text, remedy="wait for responses before sending more"))
         sink.flush()
         return None
 
@@ -317,16 +317,18 @@ async def ask_leader(context: Context) -> int:
         address, READ_INDEX, [own.cluster_id, str(own.timeline)], timeout_s
     )
     if type(index) is not int:
-        raise Unavailable(f"{address} answered a question for a read index with {index!r:.80}")
+        raise Unavailable(f"invalid response from {address} to a read index request: {index!r:.80}")
     return index
 
 
 def check_asker(own: Identity, cluster_id: bytes, timeline: str) -> None:
     """Refuse the call of a node of another cluster or timeline."""
     if cluster_id != own.cluster_id:
-        raise WrongHistory(f"this is cluster {own.cluster_id.hex()}, and the asking node is of another")
+        raise WrongHistory(f"this is cluster {own.cluster_id.hex()}, and the requesting node is of another")
     if timeline != str(own.timeline):
-        raise TimelineChanged(f"the cluster is on timeline {own.timeline}, and the asking node on {timeline}")
+        raise TimelineChanged(
+            f"the cluster is on timeline {own.timeline}, and the requesting node on {timeline}"
+        )
 
 
 class _Round:

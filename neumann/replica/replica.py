@@ -305,11 +305,11 @@ class Replica(Context):
         self._timer = loop.call_at(self._due_s, self._tick)
         with self.fail_on_error:
             if stood_still and self.raft.role == "leader":
-                log.warning("this process stood still for an election timeout: another term begins")
-                self.raft.step_down("its process stood still")
+                log.warning("this process stalled for an election timeout: starting a new term")
+                self.raft.step_down("its process stalled")
             self.raft.tick()
             if why := self._stalls.tick():
-                log.error("%s: another shall lead", why)
+                log.error("%s: handing over leadership", why)
                 self.raft.step_down(why)
             if self.leads:
                 self.duties.check(ticked=True)
@@ -339,7 +339,7 @@ class Replica(Context):
     def _role_changed(self) -> None:
         leads = self.raft.role == "leader"
         if leads and not self._was_leader:
-            log.info("leader of term %d behind index %d", self.raft.term, self.raft.last.index)
+            log.info("leader of term %d after index %d", self.raft.term, self.raft.last.index)
             self.duties.became_leader()
             self.expiry.became_leader()
             self._noop_index = self.proposer.propose_now(Noop())
@@ -511,7 +511,7 @@ class Stalls:
         self._texts: dict[Callable[[], Hashable], str] = {
             self._write_position: "its disk has not taken what it was given",
             self._apply_position: "it has not applied what is committed",
-            self._flush_position: "its snapshots have not got on while writes wait for them",
+            self._flush_position: "its snapshots have made no progress while writes wait for them",
             self._full_disk: "its disk is full, and a majority's are not",
         }
 

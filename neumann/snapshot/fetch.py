@@ -56,7 +56,7 @@ async def fetch_part(net: Net, address: str, disk: Disk, lane: Lane, part: Part)
         ]
         chunks = await asyncio.gather(*calls)
         if not all(isinstance(chunk, bytes) for chunk in chunks):
-            raise Corrupt(f"{address} answered {part.method} for {part.path} with what is no bytes")
+            raise Corrupt(f"invalid response from {address} to {part.method} for {part.path}: expected bytes")
         data = b"".join(chunks)
         is_short = len(data) < end - offset
         if is_short and part.bytes is not None:

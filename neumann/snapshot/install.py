@@ -131,13 +131,13 @@ def _understand(
         tables = {str(name): int(size) for name, size in described["tables"]}
         segments = [(str(name), int(size)) for name, size in described["segments"]]
     except (KeyError, TypeError, ValueError) as error:
-        raise Corrupt(f"{address} answered snapshot.describe with what is no description") from error
+        raise Corrupt(f"invalid response from {address} to snapshot.describe") from error
     if offer and manifest.point != LogPoint(offer.index, offer.snapshot_term, offer.chain):
         raise Corrupt(f"{address} offered snapshot {offer.index} and described {manifest.snapshot_id}")
     for name, _ in segments:
         parsed = names.parse_segment(name)
         if parsed is None or parsed[0] != manifest.history.timeline:
-            raise Corrupt(f"{address} lists {name!r}, which is no segment of {manifest.history.timeline}")
+            raise Corrupt(f"{address} lists {name!r}, which is not a segment of {manifest.history.timeline}")
     return manifest, tables, segments
 
 
@@ -179,7 +179,7 @@ def _is_good(disk: Disk, path: str, ref: TableRef) -> bool:
 def _table_part(disk: Disk, scratch: str, manifest: Manifest, ref: TableRef, size: int) -> Part:
     name = names.table_name(ref.digest)
     if size <= 0:
-        raise Corrupt(f"the leader names the table {ref.name} in its manifest and does not have it")
+        raise Corrupt(f"the leader names the table file {ref.name} in its manifest and does not have it")
 
     def verify(path: str) -> None:
         Table(disk, path, ref).verify()

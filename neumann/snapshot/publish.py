@@ -124,7 +124,7 @@ def open_published(disk: Files, directory: str) -> Manifest:
     manifest = manifest_format.decode(data, f"{directory}/{names.MANIFEST}")
     for ref in manifest.tables:
         if not disk.exists(table_path(disk, directory, ref.digest)):
-            raise Corrupt(f"{directory}: the table {ref.name} of this snapshot is missing")
+            raise Corrupt(f"{directory}: the table file {ref.name} of this snapshot is missing")
     return manifest
 
 
@@ -288,7 +288,9 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
     except (FileNotFoundError, NotADirectoryError, Corrupt, FormatTooNew) as error:
         damage = str(error)
         if isinstance(error, OSError):
-            damage = "its manifest is missing" if isinstance(error, FileNotFoundError) else "is no directory"
+            damage = (
+                "its manifest is missing" if isinstance(error, FileNotFoundError) else "is not a directory"
+            )
         index, term = names.parse_snapshot(posixpath.basename(path)) or (0, 0)
         return Published(
             names.snapshot_name(index, term), index, term, 0, path, size, False, asked, None, damage
@@ -299,7 +301,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
             size += disk.stat(f"{pool}/{name}").size_bytes
             present.add(name)
     missing = absent - present
-    damage = f"{len(missing)} of its {len(manifest.tables)} tables are missing" if missing else ""
+    damage = f"{len(missing)} of its {len(manifest.tables)} table files are missing" if missing else ""
     return Published(
         manifest.snapshot_id,
         manifest.point.index,

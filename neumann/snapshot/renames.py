@@ -24,7 +24,7 @@ from neumann.format.names import Paths
 
 def run(disk: Disk, paths: Paths, journal: Journal) -> None:
     """Do the swap. The sources of `place` must exist and be synced; the sources of `aside` must exist."""
-    assert not disk.exists(paths.journal), "finish the swap that has begun first"
+    assert not disk.exists(paths.journal), "finish the interrupted swap first"
     assert all(disk.exists(f"{paths.root}/{source}") for source, _ in (*journal.aside, *journal.place))
     write_durable(disk, paths.journal, journal_format.encode(journal))
     finish(disk, paths)
@@ -44,11 +44,11 @@ def finish(disk: Disk, paths: Paths) -> str:
     _sync_parents(disk, paths, journal.aside)
     if lost := _place(disk, paths, journal):
         _undo(disk, paths, journal, lost)
-        return f"undid the {journal.purpose} that had begun: {lost} was gone"
+        return f"undid the interrupted {journal.purpose}: {lost} was gone"
     for tree in journal.remove:
         disk.remove_tree(f"{paths.root}/{tree}")
     _remove_journal(disk, paths)
-    return f"finished the {journal.purpose} that had begun"
+    return f"finished the interrupted {journal.purpose}"
 
 
 def _place(disk: Disk, paths: Paths, journal: Journal) -> str:

@@ -64,7 +64,7 @@ def read_snapshot_file(
     """Bytes of one table of a published snapshot."""
     digest = names.parse_table(name)
     if names.parse_snapshot(snapshot_id) is None or digest is None:
-        raise BadInput(f"{snapshot_id!r} / {name!r} is no file of a snapshot")
+        raise BadInput(f"{snapshot_id!r} / {name!r} is not a file of a snapshot")
     path = publish.table_path(disk, f"{paths.snapshots}/{snapshot_id}", digest)
     return _read(disk, path, offset, length)
 
@@ -72,14 +72,14 @@ def read_snapshot_file(
 def read_table(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
     """Bytes of a table of the live state, with which a peer repairs its own copy."""
     if names.parse_table(name) is None:
-        raise BadInput(f"{name!r} is no table")
+        raise BadInput(f"{name!r} is not a table file")
     return _read(disk, f"{paths.store}/{name}", offset, length)
 
 
 def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
     """Bytes of a segment of the log."""
     if names.parse_segment(name) is None:
-        raise BadInput(f"{name!r} is no segment")
+        raise BadInput(f"{name!r} is not a segment")
     return _read(disk, f"{paths.wal}/{name}", offset, length)
 
 

@@ -46,7 +46,7 @@ def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
             derive_rows(frame.header, decode_body(frame.body), skipped, rows)
         behind = frame.header.last_index
     if behind != params["last"]:
-        raise Corrupt(f"the log's pieces end at {behind}, {params['last']} was asked for")
+        raise Corrupt(f"the log's pieces end at {behind}, {params['last']} was requested")
 
     def write() -> TableRef | None:
         return write_runs(disk, params["directory"], sorted_runs(rows), params["block_bytes"], "flush")
@@ -108,7 +108,7 @@ def _tell(write: Callable[[], TableRef | None]) -> dict[str, Any]:
         return {"table": write()}
     except OSError as error:
         if is_full(error):
-            raise DiskFull("no space left to write a table") from error
+            raise DiskFull("no space left to write a table file") from error
         raise
 
 
@@ -139,4 +139,4 @@ def _check_place(before: FrameHeader | None, header: FrameHeader, first: int) ->
     if before is not None:
         frame_format.check_follows(before, header)
     elif header.first_index != first:
-        raise Corrupt(f"begins at {header.first_index}, {first} was asked for")
+        raise Corrupt(f"starts at {header.first_index}, {first} was requested")

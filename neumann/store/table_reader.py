@@ -66,7 +66,7 @@ class Table:
         self.ref = footer.ref(self._index)
         if ref is not None and ref != self.ref:
             raise Corrupt(
-                f"{path}: holds another table, {self.ref.name}, than its manifest names, {ref.name}",
+                f"{path}: holds a different table file, {self.ref.name}, than its manifest names, {ref.name}",
                 detail={"path": path},
             )
         self._digest = self.ref.digest
@@ -167,14 +167,14 @@ class Table:
             raw_bytes += len(content)
             prints.append(table_format.prints_of(keys))
             if rows != self._index.row_ends[number]:
-                raise Corrupt(f"{where}: the rows are not as many as the index tells")
+                raise Corrupt(f"{where}: the row count does not match the index")
             yield block
             if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
                 self._check_filter(number // FILTER_BLOCKS, b"".join(prints))
                 prints.clear()
         found = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
         if found != self.ref:
-            raise Corrupt(f"{self.path}: the rows are not those that the footer tells of")
+            raise Corrupt(f"{self.path}: the rows do not match the footer")
 
     def check(self) -> None:
         """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
@@ -185,7 +185,7 @@ class Table:
         for number in range(len(self._first_keys)):
             digest.update(self._content(self._stored(number, number + 1), number))
         if digest.digest() != self.ref.digest:
-            raise Corrupt(f"{self.path}: the rows are not those that the footer tells of")
+            raise Corrupt(f"{self.path}: the rows do not match the footer")
         for number in range(0, len(self._first_keys), FILTER_BLOCKS):
             self._read_filter(number // FILTER_BLOCKS)
 
@@ -267,8 +267,8 @@ def _read_end(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, I
     offset = file_bytes - FOOTER_BYTES - footer.index_bytes
     where = f"{path}, offset {offset}"
     if offset < HEADER_BYTES:
-        raise Corrupt(f"{where}: the table is cut short")
+        raise Corrupt(f"{where}: the table file is truncated")
     index = table_format.decode_index(file.pread(footer.index_bytes, offset), footer, where)
     if index.ends[-1] + index.filters_bytes != offset or index.row_ends[-1] != footer.rows:
-        raise Corrupt(f"{where}: the index does not tell of the blocks and filters before it")
+        raise Corrupt(f"{where}: the index does not match the blocks and filters before it")
     return footer, index

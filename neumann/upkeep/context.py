@@ -82,7 +82,7 @@ class Context(ABC):
         ended = self.state.ended
         if ended is None:
             return None
-        text = f"timeline {self.identity.timeline} has ended, {ended.successor} goes on: {ended.why}"
+        text = f"timeline {self.identity.timeline} has ended, superseded by {ended.successor}: {ended.why}"
         own = self.identity.node_id
         everybody = sorted(
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}

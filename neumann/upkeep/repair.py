@@ -27,8 +27,8 @@ from neumann.wal.verify import SegmentSummary, verify_segment
 log = logging.getLogger(__name__)
 
 REMEDY = (
-    "no peer that has this file could be reached: it is asked for again by the next read and the next scrub; "
-    "neumann-admin rejoin fetches all of this node's state anew"
+    "no peer that has this file could be reached: the next read and the next scrub retry; neumann-admin "
+    "rejoin fetches all of this node's state again"
 )
 _REACH_TIMEOUT_S = 2.0
 T = TypeVar("T")
@@ -153,12 +153,12 @@ class Repair:
                 continue
             self._metrics.count_damage(file.kind, "repaired")
             self._logged.discard(file.path)
-            log.error("mended %s with the copy of %s: %s", file.path, address, what)
+            log.error("repaired %s with the copy from %s: %s", file.path, address, what)
             return RepairResult.REPAIRED
         self._metrics.count_damage(file.kind, "unrepaired")
         if file.path not in self._logged:
             self._logged.add(file.path)
-            log.error("%s; it can't be mended now (%s)", what, "; ".join(why) or "there is no peer")
+            log.error("%s; it can't be repaired now (%s)", what, "; ".join(why) or "there is no peer")
         return outcome
 
     async def _fetch(self, file: _DamagedFile, address: str) -> None:
@@ -182,7 +182,7 @@ class Repair:
             await self.segments.lane.run(replace)  # if the segment is dropped now, this lane unlinks it later
         else:
             await self._lane.run(partial(disk.unlink, part.path))
-            raise NotFound(f"{file.path} was dropped from the log meanwhile")
+            raise NotFound(f"{file.path} was dropped from the log concurrently")
 
     def _replace(self, source: str, target: str) -> None:
         disk, directory = self._env.disk, posixpath.dirname(target)
@@ -200,7 +200,7 @@ class Repair:
     def _check_segment(self, _: Disk, name: str, path: str) -> None:
         assert self.segments is not None
         if self.segments.end(name) is None:
-            raise Corrupt(f"{path}: nothing says yet where {name} ends: the one behind it is damaged")
+            raise Corrupt(f"{path}: the end of {name} is not known yet: the next segment is corrupt")
         self.segments.read(name, path)
 
 
@@ -306,7 +306,7 @@ class SealedSegments:
         if end is not None and end != summary.end:
             raise Corrupt(
                 f"{path}: its entries are not those that were committed: it ends at (index, term, chain "
-                f"value) {tuple(summary.end)}, and the log goes on behind {tuple(end)}"
+                f"value) {tuple(summary.end)}, and the log continues after {tuple(end)}"
             )
         return summary
 
@@ -344,7 +344,7 @@ def _check_table(disk: Disk, name: str, path: str) -> None:
     table = Table(disk, path, None)
     table.verify()
     if names.table_name(table.ref.digest) != name:
-        raise Corrupt(f"{path}: is another table than {name}")
+        raise Corrupt(f"{path}: is a different table file than {name}")
 
 
 def _stopping() -> Unavailable:

@@ -274,7 +274,7 @@ class Scrub:
         try:
             outcome = await self._outcome(damage, path, rewrite, may_go=may_go)
         except OSError as error:
-            log.error("%s; mending it failed: %s", damage.message, error)
+            log.error("%s; the repair failed: %s", damage.message, error)
             outcome = "unrepaired"
         self._record(damage, path, outcome)
 
@@ -306,12 +306,14 @@ class Scrub:
             kind = "manifest"
             if await self._lane.run(partial(rewrite, path)):
                 self._metrics.count_damage(kind, "repaired")
-                log.error("%s; written anew", damage.message)
+                log.error("%s; rewritten", damage.message)
                 return "repaired"
             self._metrics.count_damage(kind, "unrepaired")
         if may_go and (outcome := await self._damaged_files.discard(path)):
             self._metrics.count_damage(kind, outcome)
-            log.error("%s; nobody has it, and nobody needs it: %s", damage.message, outcome.replace("_", " "))
+            log.error(
+                "%s; no peer has it, and it is not needed: %s", damage.message, outcome.replace("_", " ")
+            )
             return outcome
         return "unrepaired"
 
@@ -329,7 +331,7 @@ class Scrub:
     def _read_table(self, path: str) -> Iterator[int]:
         table = Table(self._disk, path, None)
         if names.table_name(table.ref.digest) != path.rpartition("/")[2]:
-            raise Corrupt(f"{path}: holds another table, {table.ref.name}")
+            raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
         return table.verify_steps()
 
     def _read_manifest(self, path: str) -> Iterator[int]:
@@ -359,7 +361,7 @@ class Scrub:
         oldest = self._wal.oldest()
         front = await self._lane.run(partial(read_front, self._wal.files, oldest))
         if front and self._wal.oldest() is oldest and self._wal.take_front(front):
-            log.info("the log begins behind entry %d again", self._wal.base.index)
+            log.info("the log now starts after entry %d", self._wal.base.index)
 
 
 def _step(steps: Iterator[int]) -> tuple[int, bool]:

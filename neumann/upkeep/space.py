@@ -42,11 +42,11 @@ class SpaceWatch:
 
     def _measured(self, free_bytes: Any, error: BaseException | None) -> None:
         if error is not None:
-            log.warning("the free space under %s can't be told: %s", self._root, error)
+            log.warning("the free space under %s can't be determined: %s", self._root, error)
             return
         self.free_bytes = free_bytes
         self.refusal = None
         if free_bytes < self._free_bytes_min:
             text = f"{free_bytes} bytes are free under {self._root}, and {self._free_bytes_min} are kept free"
-            self.refusal = DiskFull(text, remedy="make room; writes go on by themselves")
+            self.refusal = DiskFull(text, remedy="free disk space; writes resume automatically")
         self._context.changed()

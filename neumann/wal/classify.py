@@ -76,13 +76,13 @@ ROWS = (
         "head missing",
         lambda facts: facts.base_index > facts.manifest_index,
         Verdict.REFUSED,
-        "begins behind the store's newest manifest: entries between them are missing",
+        "starts after the store's newest manifest: entries between them are missing",
     ),
     Row(
         ENDS_BELOW_MANIFEST,
         lambda facts: facts.end_index < facts.manifest_index,
         Verdict.REFUSED,
-        "is damaged or ends where the store's newest manifest stands, and can't be taken up behind it",
+        "is corrupt or ends where the store's newest manifest stands, and can't be resumed after it",
     ),
     Row(
         "manifest not found",
@@ -94,7 +94,7 @@ ROWS = (
         "damaged below the mark",
         lambda facts: facts.end_index < facts.mark_index and facts.tail_known,
         Verdict.DAMAGED,
-        "is damaged where it was once durable",
+        "is corrupt where it was once durable",
     ),
     Row(
         "ends below the mark",

@@ -140,7 +140,7 @@ class Log:
         segment = segments[lookup.number_of(segments, index + 1)]
         count = segment.count_through(index)
         point = segment.point(count)
-        assert point.index == index, f"{index} is no end of a frame in this log"
+        assert point.index == index, f"{index} is not the end of a frame in this log"
         return Synced(segment.first_index, segment.offset(count), point)
 
     def drop_before(self, index: int) -> Drop | None:
@@ -330,7 +330,7 @@ class Log:
         except FrameDamaged as error:
             path = self._damaged_path(after_index, last_index)
             raise Corrupt(
-                f"{path}: entries {after_index + 1}..{last_index} are damaged: {error.message}",
+                f"{path}: entries {after_index + 1}..{last_index} are corrupt: {error.message}",
                 detail={"path": path},
             ) from error
         assert frames[0].header.first_index == after_index + 1

@@ -75,4 +75,4 @@ def runs(segments: Segments, after_index: int, last_index: int) -> list[Run]:
             reached = segment.lasts[high - 1]
         if reached == last_index:
             return found
-    raise Unavailable(f"entries {after_index + 1}..{last_index} are not whole frames of the log")
+    raise Unavailable(f"entries {after_index + 1}..{last_index} are not complete frames of the log")

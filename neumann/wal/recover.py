@@ -67,8 +67,8 @@ class ShortOfManifest(Corrupt):
 
 
 REMEDY = (
-    "nothing was changed; let this node join anew (neumann-admin rejoin), or, if it is the only voter, "
-    "restore it (neumann-admin wal-replay)"
+    "nothing was changed; let this node rejoin (neumann-admin rejoin), or, if it is the only voter, restore "
+    "it (neumann-admin wal-replay)"
 )
 
 
@@ -165,7 +165,7 @@ def _describe(found: Found, mark: SyncMark) -> str:
     return (
         f"{tail.path}, offset {tail.end_bytes}: {what}: {found.why}{files} (the log holds "
         f"{found.segments[0].first_index}..{end.index}; the sync mark names {mark.index}, at offset "
-        f"{mark.offset} of the segment that begins at {mark.segment_first})"
+        f"{mark.offset} of the segment that starts at {mark.segment_first})"
     )
 
 

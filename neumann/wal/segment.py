@@ -84,7 +84,7 @@ class Segment:
     def append(self, header: FrameHeader) -> None:
         """Add the next frame."""
         first, last, term, _, time_ns, parent, chain, _, body_bytes = header
-        assert not self.closed, "a frame behind the seal of its segment"
+        assert not self.closed, "a frame after the seal of its segment"
         if self.lasts:
             before, before_chain, end_bytes = self.lasts[-1], self.chains[-1], self.ends[-1]
             assert term >= self.terms[-1] and time_ns > self.times[-1], "a frame that goes back"

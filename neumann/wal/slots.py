@@ -51,7 +51,9 @@ class TwoSlotFile(Generic[T]):
             write_durable(self._disk, self._path, self._encode_slot(1, value) * SLOT_COUNT)
         except OSError as error:
             if is_full(error):
-                raise DiskFull(f"no room for {self._path}: {error}", remedy="make room") from error
+                raise DiskFull(
+                    f"not enough disk space for {self._path}: {error}", remedy="free disk space"
+                ) from error
             raise self._failure(error) from error
 
     def read(self) -> tuple[int, T]:

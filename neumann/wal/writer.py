@@ -269,6 +269,6 @@ def _full_disk_named(path: str) -> Iterator[None]:
         if not is_full(error):
             raise
         raise DiskFull(
-            f"no room to extend the log: {path}: {error.strerror}",
-            remedy="free space on that file system; the node goes on by itself",
+            f"not enough disk space to extend the log: {path}: {error.strerror}",
+            remedy="free space on that file system; the node resumes automatically",
         ) from error

@@ -27,7 +27,7 @@ FATES = ("whole", "whole", "off", "lost", "wiped", "wiped", "without raft/", "vo
 ROUNDS_MAX = 6
 LOOK_S = 1.0
 SERVES_S = 12.0
-_COUNTED = re.compile(r"(\d+) entr(?:y|ies) behind index (\d+)")
+_COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 
 
 class RealDeadEnd:
@@ -189,7 +189,7 @@ class RealDeadEnd:
         return len({one.status().get("timeline", one.id) for one in up}) == 1
 
     def _holds(self, condition: str) -> bool:
-        if (lost := re.fullmatch(r"if (.*) (?:is|are) lost for good", condition)) is not None:
+        if (lost := re.fullmatch(r"if (.*) (?:is|are) permanently lost", condition)) is not None:
             return all(self.fates[name] == "lost" for name in lost[1].split(", "))
         return condition == "to accept it"
 

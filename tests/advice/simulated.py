@@ -58,7 +58,7 @@ LATE_S = 30.0
 """An hour costs the simulation minutes. What matters is that the facts have changed meanwhile."""
 ROUNDS_MAX = 20
 _OPERATIONS_AHEAD_MAX = 90
-_COUNTED = re.compile(r"(\d+) entr(?:y|ies) behind index (\d+)")
+_COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 
 
 class Outcome(NamedTuple):
@@ -327,7 +327,7 @@ class DeadEnd:
 
     def _holds(self, condition: str) -> bool:
         """What the person knows of a condition."""
-        if (lost := re.fullmatch(r"if (.*) (?:is|are) lost for good", condition)) is not None:
+        if (lost := re.fullmatch(r"if (.*) (?:is|are) permanently lost", condition)) is not None:
             return all(self.fates[name] in ("lost", "given up") for name in lost[1].split(", "))
         return condition == "to accept it"
 

@@ -267,7 +267,7 @@ async def test_a_hole_in_the_own_log_is_never_jumped_over(world: World) -> None:
         await world.until(lambda: world.archiver.status.failures["missing"] >= 2)
     assert world.log.state.through == 10 and set(world.log.asked) == {(11, 20)}
     assert "entries 11..20 are neither archived nor" in world.archiver.status.last_error
-    assert "n2 did not say whether they have them" in world.archiver.status.last_error
+    assert "n2 did not report whether they have them" in world.archiver.status.last_error
 
 
 async def test_missing_entries_are_archived_from_a_peer_that_has_them(world: World) -> None:

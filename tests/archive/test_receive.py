@@ -217,12 +217,12 @@ async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_pat
         reached, _, data = await node.call("log.read", asked)
         frames = decode_run(data)
         assert reached >= commit and frames[-1].header.last_index <= reached
-        with pytest.raises(WrongHistory, match="was asked for"):
+        with pytest.raises(WrongHistory, match="was requested"):
             await node.call("log.read", [b"x" * 16, *asked[1:]])
         with pytest.raises(WrongHistory, match="this node is of cluster"):
             await node.call("segment.find", [b"x" * 16, asked[1], 1])
         assert await node.call("segment.find", [*asked[:2], commit + 1000]) == []
-        with pytest.raises(WrongHistory, match="does not go on"):
+        with pytest.raises(WrongHistory, match="does not continue"):
             await node.call("log.read", [*asked[:3], 7, 4096, 0.0])
         last = frames[-1].header
         began = asyncio.get_running_loop().time()

@@ -145,6 +145,6 @@ def test_a_broken_configuration_does_not_hide_a_running_node(
     broken = tmp_path / "config.toml"
     broken.write_bytes(server.config.read_bytes() + added.encode("latin-1"))
     ended = run_admin(("stats", "--config", broken), {}, monkeypatch)
-    assert ended.code == 0 and f"asking the node at {server.url.removeprefix('http://')}" in ended.err
+    assert ended.code == 0 and f"trying the node at {server.url.removeprefix('http://')}" in ended.err
     assert run_admin(("stats", "--config", tmp_path / "none"), {}, monkeypatch).code == 2
     assert run_admin(("fsck", "--config", broken), {}, monkeypatch).code == 2

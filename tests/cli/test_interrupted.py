@@ -71,7 +71,7 @@ def test_a_restore_that_did_not_begin(
             "wal-replay", "--wal-dir", archive, "--data-dir", tmp_path, "--until-index", "3", "--yes"
         )
     assert ended.code == 1
-    assert "are what they were" in ended.err
+    assert "are unchanged" in ended.err
     assert files(tmp_path / "raft") == before
 
 

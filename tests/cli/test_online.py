@@ -236,4 +236,4 @@ def test_members_are_added_listed_and_removed(ask: Admin) -> None:
     assert [(line["node_id"], line["joined"]) for line in listed["members"]] == [("n1", True), ("n9", False)]
     removed = ask("member-remove", "n9")
     assert removed.code == 0 and removed.out.splitlines()[-1] == "removed  n9"
-    assert ask("leader-transfer", "--to", "n1").out.startswith("n1 leads")
+    assert ask("leader-transfer", "--to", "n1").out.startswith("n1 is the leader")

@@ -115,7 +115,7 @@ def test_no_server_answers(admin: Admin, verb: str) -> None:
     ended = admin(verb, "--admin", NOBODY)
     assert ended.code == 8
     assert ended.err == (
-        f"neumann-admin: no node answers at {NOBODY}: Connection refused; "
+        f"neumann-admin: no node responds at {NOBODY}: Connection refused; "
         "is neumann running there? --admin or NEUMANN_ADMIN names another node\n"
     )
 

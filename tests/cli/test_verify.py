@@ -289,7 +289,7 @@ def test_damage_in_a_repository(admin: Admin, repo: Path, pattern: str) -> None:
         ("wal/*.history", "is a FIFO, and no file"),
         ("snapshots/*-*/manifest", "is a FIFO, and no file"),
         ("snapshots/[1-9]*-*/*.table", "is a FIFO, and no file"),
-        ("snapshots/[1-9]*-*", "is no directory"),
+        ("snapshots/[1-9]*-*", "is not a directory"),
     ],
 )
 def test_a_fifo_in_a_repository(admin: Admin, repo: Path, pattern: str, what: str) -> None:

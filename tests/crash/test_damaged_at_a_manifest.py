@@ -113,7 +113,7 @@ def test_a_sole_voter_refuses_and_names_wal_replay() -> None:
         await world.stop(machine)
         damage(machine, "flipped")
         before = log_of(machine)
-        with pytest.raises(Corrupt, match="can't be taken up") as refused:
+        with pytest.raises(Corrupt, match="can't be resumed") as refused:
             await world.start(machine)
         assert "wal-replay" in refused.value.remedy
         assert log_of(machine) == before

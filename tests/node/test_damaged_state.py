@@ -28,7 +28,7 @@ async def test_a_node_says_that_its_state_is_damaged(tmp_path: Path) -> None:
         assert alone.node.host.who()["whole"]
         await until(lambda: not alone.node.host.who()["whole"], "it has read its tables")
         remedy = alone.node.serving()[2]
-        assert f"the state of {own.node.id} is damaged" in remedy and "init-cluster" not in remedy
+        assert f"the state of {own.node.id} is corrupt" in remedy and "init-cluster" not in remedy
     finally:
         await alone.stop()
 

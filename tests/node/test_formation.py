@@ -29,7 +29,7 @@ async def test_a_shortened_answer_is_ignored(tmp_path: Path, monkeypatch: pytest
         monkeypatch.setattr(formation, "who", lambda *_: said | {"data": ["1-51d0c3a29f5b7e11"]})
         asking = await start(second)
         try:
-            assert "waiting for an answer of n1" in asking.node.serving()[1]
+            assert "waiting for a response from n1" in asking.node.serving()[1]
         finally:
             await asking.stop()
     finally:
@@ -84,5 +84,5 @@ async def test_a_data_directory_that_is_none(tmp_path: Path, is_link: bool, name
         place.symlink_to(tmp_path / "gone")
     else:
         place.write_text("")
-    with pytest.raises(RefusedByState, match=r"is no directory: .*; name a directory"):
+    with pytest.raises(RefusedByState, match=r"is not a directory: .*; name a directory"):
         await Node.start(config_of(root), real_env(), bootstrap=True)

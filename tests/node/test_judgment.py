@@ -13,7 +13,7 @@ def test_a_snapshot_that_is_newer_than_a_log_goes_on() -> None:
     """Bug: a node with a vote went first, although it had been away since before that snapshot."""
     said = way_on({"n1": MEMBER, "n2": Holding(1, (3, 50))}, {"n3": "h:1"}, "")
     steps = "stop n2; neumann-admin init-cluster --bootstrap on n2; start n2"
-    assert said == f"start n3 at h:1; if n3 is lost for good: {steps}"
+    assert said == f"start n3 at h:1; if n3 is permanently lost: {steps}"
 
 
 def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
@@ -27,7 +27,7 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
 def test_members_that_can_not_vote_are_no_majority() -> None:
     damaged = MEMBER._replace(votes=False)
     said = way_on({"n1": MEMBER, "n2": damaged}, {"n3": "h:1"}, "")
-    assert "if n3 is lost for good" in said and "they are a majority" not in said
+    assert "if n3 is permanently lost" in said and "they are a majority" not in said
 
 
 def test_a_damaged_state_begins_no_cluster() -> None:
@@ -38,7 +38,7 @@ def test_a_damaged_state_begins_no_cluster() -> None:
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
     said = way_on({"n1": damaged, "n2": Holding()}, {"n3": "h:1"}, "")
-    assert said.startswith("start n3 at h:1; if n3 is lost for good: the state of n1 is damaged")
+    assert said.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
     assert "neumann-admin" not in said and "docs/runbook.md" in said
 
 
@@ -48,18 +48,16 @@ def test_an_archive_makes_up_for_damage() -> None:
 
 
 def test_what_only_this_node_has_is_counted() -> None:
-    assert only_here(OLD, 77, NEW) == "27 entries behind index 50"
-    assert only_here(OLD, 51, NEW) == "1 entry behind index 50"
-    assert only_here(NEW, 10**9 + 5, OLD) == "5 entries behind index 1000000000"
-    assert (
-        only_here(AUNT, 10**9 + 5, NEW) == "10 entries behind index 50 and 5 entries behind index 1000000000"
-    )
+    assert only_here(OLD, 77, NEW) == "27 entries after index 50"
+    assert only_here(OLD, 51, NEW) == "1 entry after index 50"
+    assert only_here(NEW, 10**9 + 5, OLD) == "5 entries after index 1000000000"
+    assert only_here(AUNT, 10**9 + 5, NEW) == "10 entries after index 50 and 5 entries after index 1000000000"
     assert only_here(OLD, 50, NEW) == only_here(OLD, 9, OLD) == only_here(OLD, 9, FOREIGN) == ""
 
 
 def test_a_rejoin_names_what_it_costs() -> None:
     moved = DiskState(vote=True, history=OLD, moved="from h:1 to h:2", end=(3, 77))
-    assert "without 27 entries behind index 50" in choose(moved, leader(history=NEW)).remedy
+    assert "without 27 entries after index 50" in choose(moved, leader(history=NEW)).remedy
 
 
 def test_beside_a_damaged_state_no_empty_cluster_is_advised() -> None:

@@ -102,7 +102,7 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         before = raft.configuration_index
         await until(lambda: _verdict(leader)[0] == "DEGRADED", "one is missed")
         assert _verdict(leader)[1] == (
-            f"no recent contact with {config.node.id}; a write now survives the loss of 0 of 3 nodes"
+            f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
         )
         again = await start(config)
         running.append(again)
@@ -115,7 +115,7 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         await until(lambda: _is_named(again, running), "it votes with its new storage")
         assert is_formed(running)
         await until(lambda: _verdict(leader)[0] == "SAFE", "nothing is missed")
-        assert _verdict(leader)[1] == "a write now survives the loss of 1 of 3 nodes"
+        assert _verdict(leader)[1] == "tolerates the loss of 1 of 3 nodes"
         changes = _configurations(_replica_of(leader), before)
         assert [c.member(config.node.id)[1:] for c in changes if c.member(config.node.id)] == [  # type: ignore[index]
             (_storage(again), config.node.listen, "learner"),

@@ -58,7 +58,7 @@ def test_where_all_moved_the_newest_log_goes_on() -> None:
     assert decision.remedy == (
         "stop n3; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 7 on n3; start n3"
     )
-    assert "if n3 is lost for good: stop n1;" in choose(MOVED, behind).remedy
+    assert "if n3 is permanently lost: stop n1;" in choose(MOVED, behind).remedy
 
 
 async def test_one_member_moves(tmp_path: Path) -> None:

@@ -65,11 +65,11 @@ async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, be
         assert leader is not None and before is not None
         await until(lambda: "n3" in leader.membership.spares(), "it can be spared")
         disk.no_room = "/aside/" if begun else names.RESTORE_JOURNAL
-        with pytest.raises(DiskFull, match="no room") as told:
+        with pytest.raises(DiskFull, match="not enough disk space") as told:
             await node.rejoin()
         assert "rejoin again" in told.value.remedy
         if begun:
-            with pytest.raises(DiskFull, match="no room"):
+            with pytest.raises(DiskFull, match="not enough disk space"):
                 await node.rejoin()
             assert node.replica is None and not node.serving()[0]
             disk.no_room = "nothing"
@@ -110,7 +110,7 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
         machine.disk.has_no_room = is_of_debris
         await world.start(machine)
         assert world.replica(machine) is None and machine.node is not None
-        assert "no room" in machine.node.serving()[1]
+        assert "not enough disk space" in machine.node.serving()[1]
         await asyncio.sleep(10.0)
         assert 3 < _start_number(machine) - before < 10
         machine.disk.has_no_room = None

@@ -60,7 +60,7 @@ def test_a_state_that_the_leader_needs_stays() -> None:
     needed = leader()._replace(members=ALL, spares=frozenset({"n3"}))
     refused = refusal(VOTER_DISK, "n1", {"n2": needed}, is_stopped=True)
     assert refused is not None and refused.exit_code == 9
-    assert "n2 leads" in refused.message and refused.remedy
+    assert "n2 is the leader" in refused.message and refused.remedy
 
 
 @pytest.mark.parametrize("on_disk", [VOTER_DISK, SOLE])
@@ -199,7 +199,7 @@ async def test_the_last_copy_stays(tmp_path: Path) -> None:
 async def test_a_leader_and_a_needed_voter_stay(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leading = _leader(running)
-        with pytest.raises(RefusedByState, match="nobody else leads"):
+        with pytest.raises(RefusedByState, match="has no other leader"):
             await leading.node.rejoin()
         lost, one = (other for other in running if other is not leading)
         running.remove(lost)

@@ -108,7 +108,7 @@ async def test_a_read_that_meets_a_damaged_block_waits_for_a_peers_copy(
         for copy in (tmp_path / node_id / "raft/snapshots").rglob(path.name):
             assert copy.samefile(path), "published snapshots have the good one too"
         assert follower.node.gauges()["corruption_total"] == {("table", "repaired"): 1}
-        [line] = [r.getMessage() for r in caplog.records if r.getMessage().startswith("mended")]
+        [line] = [r.getMessage() for r in caplog.records if r.getMessage().startswith("repaired")]
         assert str(path) in line and "offset" in line
 
 
@@ -453,7 +453,7 @@ async def test_a_segment_that_is_repaired_after_a_snapshot_is_held_again(
         await scrubbed(back)
         assert back.replica.wal.base.index == 0 and first.read_bytes() == good
         await scrubbed(back)
-    assert caplog.text.count("the log begins behind entry 0 again") == 1
+    assert caplog.text.count("the log now starts after entry 0") == 1
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut short"])

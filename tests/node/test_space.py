@@ -38,14 +38,14 @@ async def test_writes_wait_for_room_on_a_majority(tmp_path: Path) -> None:
         await write_rows(leading, range(5))
         word, why, _ = verdict(replica, None)
         assert word == "DEGRADED" and f"too little disk space on {first.config.node.id}" in why
-        assert "survives the loss of 0 of 3 nodes" in why, (
+        assert "tolerates the loss of 0 of 3 nodes" in why, (
             "it said SAFE, and the next loss stopped all writes"
         )
         _say(second, 10)
         await until(lambda: replica.write_gate() is not None, "two of three are full")
         with pytest.raises(DiskFull, match=r"no majority .* \(10 bytes free\)") as refused:
             await leading.write(put("x"))
-        assert "by themselves" in refused.value.remedy and leading.gauges()["disk_full"] == 1
+        assert "resume automatically" in refused.value.remedy and leading.gauges()["disk_full"] == 1
         _say(second, None)
         await until(lambda: replica.write_gate() is None, "there is room again")
         await leading.write(put("x"))
@@ -65,7 +65,7 @@ async def test_a_voter_that_takes_nothing_is_none_to_count_on(tmp_path: Path) ->
         try:
             await write_rows(leading, range(5))
             await until(lambda: "cannot keep up" in verdict(replica, None)[1], "it is missed")
-            assert "survives the loss of 0 of 3 nodes" in verdict(replica, None)[1]
+            assert "tolerates the loss of 0 of 3 nodes" in verdict(replica, None)[1]
         finally:
             room.set()
         await until(lambda: verdict(replica, None)[0] == "SAFE", "it has caught up")

@@ -140,7 +140,7 @@ async def _another_leads(running: list[Running], stalled: Node, caplog: pytest.L
     stall. It may have led again in between, because its log is as good as the others'."""
     others = [one for one in running if one.node is not stalled]
     await until(lambda: any(leads(one.node) for one in others), "another leads")
-    assert "election timeouts: another shall lead" in caplog.text
+    assert "election timeouts: handing over leadership" in caplog.text
     assert await _written(_leader(others), put("after"))
 
 

@@ -167,7 +167,7 @@ def test_an_empty_node_without_the_flag_never_forms_a_cluster() -> None:
 def test_bootstrap_without_data_forms_at_the_smallest_id_only() -> None:
     assert choose(DiskState(), empty("n2"), empty("n3"), bootstrap=True).action is Action.FORM
     others = choose(DiskState(), empty("n1"), empty("n3"), bootstrap=True, node_id="n2")
-    assert others.action is Action.WAIT and "n1 begins" in others.reason
+    assert others.action is Action.WAIT and "n1 bootstraps" in others.reason
 
 
 def test_bootstrap_waits_for_every_configured_peer_and_names_the_silent_ones() -> None:
@@ -205,7 +205,7 @@ def test_the_remedy_beside_a_vote_that_can_not_lead(on_disk: DiskState, bootstra
     voting = Answer("n2", vote=True, history=OLD, peers=ALL)
     for others in ((voting,), (voting, empty("n3"))):
         decision = choose(on_disk, *others, bootstrap=bootstrap)
-        assert decision.action is Action.WAIT and decision.reason.startswith("n2 has a vote")
+        assert decision.action is Action.WAIT and decision.reason.startswith("no quorum: n2 has a vote")
         assert "--new-timeline" in decision.remedy and "empty cluster" not in decision.remedy
 
 

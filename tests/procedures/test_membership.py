@@ -60,7 +60,7 @@ def test_a_wiped_node_is_replaced_by_itself_and_the_cluster_is_safe_again(cluste
     put(leader, "meanwhile", 1)
     wiped.start("--bootstrap")
     said = leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
-    assert said.startswith("SAFE     a write now survives the loss of 1 of 3 nodes")
+    assert said.startswith("SAFE     tolerates the loss of 1 of 3 nodes")
     assert storage(leader, wiped.id) != old
     other.kill()
     put(wiped, "its-vote", 2)
@@ -71,7 +71,7 @@ def test_rejoin_beside_the_running_server(cluster: Cluster) -> None:
     leader = cluster.leader()
     one = next(member for member in cluster.members if member is not leader)
     needed = leader.admin("rejoin", "--yes")
-    assert needed.code == 9 and "nobody else leads" in needed.err
+    assert needed.code == 9 and "has no other leader" in needed.err
     old = storage(leader, one.id)
     said = one.must_admin("rejoin", "--yes")
     assert "set aside as" in said and "joins as new" in said
@@ -115,14 +115,17 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
         except OSError:
             return ""
 
-    until(lambda: told() == "n1 has a vote, and nobody leads yet", "an empty node names who has a vote")
+    until(
+        lambda: told() == "no quorum: n1 has a vote, but there is no leader yet",
+        "an empty node names who has a vote",
+    )
     down = left.admin("cluster-status")
     assert down.code == 8 and "init-cluster --bootstrap --new-timeline" in down.out, down
     remedy = one.request("GET", "/health").body["remedy"]
     assert "--new-timeline" in remedy, remedy
     one.stop()
     refused = one.admin("init-cluster", "--bootstrap", "--yes")
-    assert refused.code == 9 and "n1 has a vote" in refused.err and "/health" in refused.err, refused
+    assert refused.code == 9 and "n1 votes in" in refused.err and "/health" in refused.err, refused
     one.start("--bootstrap")
     left.stop()
     left.must_admin("init-cluster", "--bootstrap", "--new-timeline", "--yes")
@@ -143,7 +146,7 @@ def test_a_fourth_node_and_leadership_go_where_the_operator_says(cluster: Cluste
         assert first.admin("member-add", f"n4={fourth.address}").code == 9
         fourth.start("--bootstrap")
         until(lambda: second.admin("member-promote", "n4").code == 0, "it catches up, and is promoted")
-        assert third.must_admin("leader-transfer", "--to", "n4").startswith("n4 leads")
+        assert third.must_admin("leader-transfer", "--to", "n4").startswith("n4 is the leader")
         second.must_request("DELETE", "/admin/members/n4")
         until(lambda: "n4 was removed" in str(fourth.request("GET", "/health").body), "it says why")
         cluster.leader()

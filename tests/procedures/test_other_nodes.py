@@ -115,7 +115,7 @@ def test_a_sibling_that_was_restored_elsewhere(cluster: Cluster, archive: Path, 
     watch(cluster, sibling, archive)
     before = life(cluster, archive)
     sibling.start("--bootstrap")
-    assert "ran on when this was made" in says(sibling, "has ended")
+    assert "was active when this timeline was created" in says(sibling, "has ended")
     assert life(cluster, archive)[:3] == before[:3]
     assert not [path.name for path in archive.iterdir() if path.name.startswith("00000002")]
     sibling.kill()

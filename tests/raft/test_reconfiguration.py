@@ -161,7 +161,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     frame = world.propose_special("a", world["a"].configuration.without("a"))
     assert world["a"].role == "leader" and not world["a"].is_voter
     world.settle()
-    assert world["a"].role == "follower" and "no voter" in world["a"].step_down_reason
+    assert world["a"].role == "follower" and "no longer a voter" in world["a"].step_down_reason
     assert world["a"].commit_index == frame.header.last_index
     leaders = [name for name in "bc" if world[name].role == "leader"]
     assert len(leaders) == 1, "it let another one campaign"

@@ -120,7 +120,7 @@ def test_a_time_at_which_the_clock_was_wrong_is_refused_unless_it_was_printed(tm
     made.say(Marker(seal=True, clock_ns=made.wall_ns, clocks=1))
     made.copy_archive()
     index = made.frames[-1].last
-    with pytest.raises(BeyondArchive, match="names no moment") as refused:
+    with pytest.raises(BeyondArchive, match=r"timestamps of entries .* are unreliable") as refused:
         plan(made, made.wall_ns)
     assert f"--until-index {index}, when the clocks showed" in refused.value.remedy
     assert plan(made, late.time_ns).path.cut.index == late.last

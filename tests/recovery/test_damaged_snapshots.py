@@ -38,8 +38,8 @@ def test_a_damaged_snapshot_is_passed_over_and_said(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
     _flip(table)
     plan = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
-    assert any("damaged and not used" in note for note in plan.notes)
-    assert plan.path.snapshot.kind == "the empty beginning"
+    assert any("corrupt and not used" in note for note in plan.notes)
+    assert plan.path.snapshot.kind == "the empty initial state"
 
 
 def test_a_damaged_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_a_damaged_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
     good = table.read_bytes()
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
     _flip(table)
-    with pytest.raises(Corrupt, match=f"{table.parent} is damaged: .*{table.name}") as refused:
+    with pytest.raises(Corrupt, match=f"{table.parent} is corrupt: .*{table.name}") as refused:
         plan_restore(make_env(DISK), wanted)
     assert "copy it again" in refused.value.remedy and "missing from the archive" in refused.value.remedy
     table.unlink()

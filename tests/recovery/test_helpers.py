@@ -97,9 +97,7 @@ def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
     assert rows_in(DISK, f"{tmp_path}/to") == cluster.rows
 
 
-@pytest.mark.parametrize(
-    ("keys", "said"), [("abcd", "not how a sorted table begins"), ("cdba", "out of order")]
-)
+@pytest.mark.parametrize(("keys", "said"), [("abcd", "invalid table file header"), ("cdba", "out of order")])
 def test_a_bad_table_is_found(tmp_path: Path, keys: str, said: str) -> None:
     """Only the helper reads the first bytes of a table. Rows out of order would keep a merge from ending."""
     ref = write_runs(DISK, str(tmp_path), [Columns(list(keys), [b"1"] * 4, [1] * 4, [1] * 4)], 1000)
@@ -150,5 +148,5 @@ def test_more_cores_take_up_to_three_helpers(cores: int, count: int) -> None:
 def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full = "import os; os.pwrite = lambda _, data, at: os.write(os.open('/dev/full', os.O_WRONLY), data); "
     monkeypatch.setattr(worker, "PROGRAM", full + worker.PROGRAM)
-    with pytest.raises(DiskFull, match="what was there is unchanged; make room"):
+    with pytest.raises(DiskFull, match="what was there is unchanged; free disk space"):
         carry_out(request(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))

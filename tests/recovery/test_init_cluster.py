@@ -105,7 +105,7 @@ def test_what_is_not_ours_and_a_nested_backup_are_named(cluster: Cluster, tmp_pa
         begin(str(root))
     assert f"{root}/var/lib/neumann" in str(refused.value)
     shutil.rmtree(root / "var")
-    with pytest.raises(RefusedByState, match="not ours: etc"):
+    with pytest.raises(RefusedByState, match="unknown files: etc"):
         begin(str(root))
 
 
@@ -187,7 +187,7 @@ def test_no_empty_cluster_begins_beside_a_member_that_nobody_leads(cluster: Clus
     waiting = {"cluster_id": b"", "serves": False, "vote": False, "data": None}
     env = make_env(DISK, peers=Peers({"h1:7878": stuck, "h2:7878": waiting}))
     empty = str(tmp_path / "empty")
-    with pytest.raises(RefusedByState, match="n1 has a vote") as refused:
+    with pytest.raises(RefusedByState, match="n1 votes in") as refused:
         begin(empty, env, peers={"n1": "h1:7878", "n2": "h2:7878"})
     assert "/health" in str(refused.value.remedy)
     assert not DISK.exists(Paths(empty).vote)

@@ -89,7 +89,7 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     plan = plan_restore(make_env(DISK), wanted)
     (note,) = plan.notes
     assert plan.path.cut.index == archived.last
-    assert f"goes on to index {last.last}" in note and f"--include-tail {cluster.root}" in note
+    assert f"continues to index {last.last}" in note and f"--include-tail {cluster.root}" in note
     assert not plan_restore(make_env(DISK), replace(wanted, target=parse_target(until_index=1))).notes
     carry_out(replace(wanted, include_tail=cluster.root))
     assert rows_in(DISK, cluster.root) == cluster.rows

@@ -162,7 +162,7 @@ def test_wal_g_use_sentinel_time_order_is_by_ancestry_and_not_by_name(cluster: C
     child.seal()
     planned = plan(cluster, LATEST)
     assert planned.path.cut.index == child.archived_end.last
-    assert planned.path.snapshot.kind == "the empty beginning"
+    assert planned.path.snapshot.kind == "the empty initial state"
     assert {use.segment.timeline for use in planned.path.parts} == {
         cluster.manifest.history.timeline,
         child.manifest.history.timeline,
@@ -205,9 +205,9 @@ def test_vault_12168_13234_a_truncated_snapshot_is_not_used(cluster: Cluster, ke
     (table,) = Path(backup_of(cluster)).glob("*/*.table")
     table.write_bytes(table.read_bytes()[:kept])
     planned = plan(cluster, LATEST)
-    assert planned.path.snapshot.kind == "the empty beginning" and planned.notes
+    assert planned.path.snapshot.kind == "the empty initial state" and planned.notes
     without_the_begin(cluster)
-    with pytest.raises(Corrupt, match=f"{table.parent} is damaged"):
+    with pytest.raises(Corrupt, match=f"{table.parent} is corrupt"):
         plan(cluster, LATEST)
 
 

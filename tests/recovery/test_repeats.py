@@ -63,7 +63,7 @@ def test_again_says_that_the_directory_has_gone_on(tmp_path: Path) -> None:
         ("store", "holds no state", True),
         ("store/*.table", "is missing", False),
         ("raft/vote", "vote is missing", False),
-        ("raft/wal/*.wal", "does not hold the log behind", False),
+        ("raft/wal/*.wal", "does not hold the log after", False),
     ],
 )
 def test_what_was_restored_and_is_not_there_is_not_called_restored(
@@ -83,7 +83,7 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     left = sorted(root.rglob("*"))
     wanted = replace(wanted, target=parse_target(until_index=cluster.archived_end.last))
-    with pytest.raises(RefusedByState, match=f"is not whole: .*{what}") as refused:
+    with pytest.raises(RefusedByState, match=f"is not intact: .*{what}") as refused:
         carry_out(wanted)
     assert sorted(root.rglob("*")) == left
     if is_to:

@@ -56,7 +56,7 @@ def test_a_printed_time_names_its_moment(time_ns: int) -> None:
     ],
 )
 def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
-    with pytest.raises(BadInput, match="names no moment") as refused:
+    with pytest.raises(BadInput, match="ambiguous time") as refused:
         parse_time(text)
     assert "2024-01-15T10:30:00Z" in refused.value.remedy and refused.value.exit_code == 2
 

@@ -299,7 +299,7 @@ class SimNet:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
         except TimeoutError:
-            raise OutcomeUnknown(f"{address} did not answer {method} within {timeout_s:g} s") from None
+            raise OutcomeUnknown(f"{address} did not respond to {method} within {timeout_s:g} s") from None
 
     async def close(self) -> None:
         self._connected.clear()

@@ -136,7 +136,7 @@ def test_calls_and_their_errors(pair: Pair) -> None:
         with pytest.raises(ConditionFailed) as caught:
             await call("b:7878", "fail", [], 1.0)
         assert (caught.value.remedy, caught.value.detail) == ("ask better", {"row": 1})
-        with pytest.raises(OutcomeUnknown, match="did not answer"):
+        with pytest.raises(OutcomeUnknown, match="did not respond"):
             await call("b:7878", "echo", [5], 1.0)
         with pytest.raises(Unavailable, match="reached"):
             await call("c:7878", "echo", [0], 1.0)

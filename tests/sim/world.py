@@ -55,9 +55,9 @@ SKEW_NS = 400_000_000
 ARCHIVED_SHARE = 0.5
 WORKER_COUNT = 2
 _REPAIRS = {
-    "mended %s": "repaired",
-    "written anew": "repaired",
-    "nobody needs it": "let go",
+    "repaired %s": "repaired",
+    "rewritten": "repaired",
+    "it is not needed": "let go",
     "does not campaign until": "floors",
 }
 """The event that a log line with these words counts as."""

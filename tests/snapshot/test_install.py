@@ -341,7 +341,7 @@ def test_damage_on_the_way_is_never_placed(leader: Leader) -> None:
         fetch(leader, disk)
     for rubbish in (None, 7, "text"):
         leader.damage = lambda _, rubbish=rubbish: rubbish  # type: ignore[misc]
-        with pytest.raises(Corrupt, match="no bytes"):
+        with pytest.raises(Corrupt, match="expected bytes"):
             fetch(leader, disk)
     leader.damage = lambda data: data
     point = leader.cluster.manifest.point

@@ -138,7 +138,7 @@ def test_another_table_under_this_name_is_refused(tmp_path: Path) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(6), 5))
     _, other = write(tmp_path, some_rows(random.Random(7), 5))
     path.write_bytes(other.read_bytes())
-    with pytest.raises(Corrupt, match="holds another table"):
+    with pytest.raises(Corrupt, match="holds a different table file"):
         Table(DISK, str(path), ref)
 
 

@@ -118,7 +118,7 @@ def test_whether_a_segment_was_sealed_at_the_manifests_point_is_not_guessed(benc
         bench.disk.flip(path, place, 0)
         bench.disk.unlink(f"{bench.wal}/{names.segment_name(TIMELINE, 15)}")
         bench.mark_file = Bench(bench.disk).mark_file
-        refused(bench, "can't be taken up behind it")
+        refused(bench, "can't be resumed after it")
 
 
 def test_frames_acknowledged_after_a_seal_at_the_mark_are_known(bench: Bench) -> None:

@@ -147,9 +147,9 @@ def test_programmer_errors_are_caught(bench: Bench) -> None:
 @pytest.mark.parametrize(("after", "last"), [(0, 2), (2, 4), (-1, 1), (3, 5), (7, 9), (0, 9)])
 def test_a_range_that_is_not_whole_frames_is_refused(bench: Bench, after: int, last: int) -> None:
     bench.append(".3S.")
-    with pytest.raises(Unavailable, match="not whole frames"):
+    with pytest.raises(Unavailable, match="not complete frames"):
         bench.log.read(after, last)
-    with pytest.raises(Unavailable, match="not whole frames"):
+    with pytest.raises(Unavailable, match="not complete frames"):
         bench.log.locate(after, last)
 
 
@@ -290,7 +290,7 @@ def test_a_damaged_frame_is_never_served(bench: Bench) -> None:
     byte = file.pread(1, offset + 60)
     file.pwrite(bytes([byte[0] ^ 4]), offset + 60)
     file.close()
-    with pytest.raises(Corrupt, match=r"\.wal: entries 1\.\.3 are damaged"):
+    with pytest.raises(Corrupt, match=r"\.wal: entries 1\.\.3 are corrupt"):
         bench.log.read_frames(0, 3)
     assert len(bench.log.read_frames(2, 3)) == 1
 

@@ -102,7 +102,7 @@ def test_every_length_of_a_file_that_ends_early(bench: Bench) -> None:
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_a_missing_segment_at_or_below_the_mark(bench: Bench, number: int) -> None:
     bench.disk.unlink(paths(bench)[number])
-    refused(bench, "missing|damaged|sync mark")
+    refused(bench, "missing|corrupt|sync mark")
 
 
 def test_a_missing_log(bench: Bench) -> None:
@@ -313,7 +313,7 @@ def test_a_log_that_begins_after_the_manifest_is_refused(bench: Bench) -> None:
     bench.recover()
     bench.drop(8)
     bench.manifest_point = bench.staged[0].header.end._replace(index=2)
-    refused(bench, "begins behind the store's newest manifest")
+    refused(bench, "starts after the store's newest manifest")
 
 
 def test_a_mark_below_the_log_is_harmless_if_the_manifest_reaches_it(bench: Bench) -> None:

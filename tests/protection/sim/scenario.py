@@ -181,7 +181,7 @@ class Scenario:
                 world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True
             )
         elif "move all its files" in remedy:
-            [prefix] = re.findall(r"timeline \d+-(\w+) came from|-(\w+)\.history", status.reason)[:1]
+            [prefix] = re.findall(r"timeline \d+-(\w+) is unknown|-(\w+)\.history", status.reason)[:1]
             for key in [key for key in world.storage.objects if re.search(f"wal/.*{''.join(prefix)}", key)]:
                 del world.storage.objects[key]
         elif "timeline-retire" in remedy:
