@@ -1,19 +1,15 @@
-"""The two programs: `neumann`, a server, and `neumann-admin`, the tool of an operator.
+"""The two programs: `neumann`, the server, and `neumann-admin`, the operator's tool.
 
-server.py            `neumann`
-admin.py             the entry of `neumann-admin`; verbs.py has the table of its verbs
+server.py       `neumann`
+admin.py        the entry point of `neumann-admin`
+commands.py     its commands, and the module of each
+call.py         the options that all commands share
+directories.py  --repo, --data-dir and recovery targets
+settings.py     finds and reads the configuration file
+output.py       tables, numbers and progress bars
+extras.py       the message for a package that is not installed
 
-A verb is in the file of its heading in `neumann-admin --help`: cluster.py, data.py, snapshots.py, archive.py,
-or recovery.py. Some verbs have a file of their own, because they are large or must start fast:
-
-query.py             query                       replay.py     wal-replay, backup-restore
-push.py              wal-push                    aside.py      aside-list, aside-return, aside-delete
-receive.py           wal-receive                 inspect.py    inspect
-verify_checksums.py  verify-checksums
-
-call.py              the options of every verb   output.py     tables, numbers and progress bars for people
-directories.py       --repo, --data-dir, ...     settings.py   the configuration file
-extras.py            the message for a package that is not installed
+The other modules hold commands. They parse and print; the logic is in the library.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""`neumann-admin`: the entry point. verbs.py, which has the verbs, needs the extra `cli`."""
+"""`neumann-admin`: the entry point. commands.py, which lists the commands, needs the extra `cli`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Verbs on the archive of the log. wal-list, wal-verify and wal-search read it and need no server;
-archive-flush, archive-check and archive-stop ask a node. push.py has wal-push, receive.py has wal-receive.
+"""Commands for the WAL archive. wal-list, wal-verify and wal-search read it and need no server;
+archive-flush, archive-check and archive-stop call a node. push.py has wal-push, receive.py has wal-receive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Verbs on state that was set aside: aside-list, aside-return, aside-delete. They need no server."""
+"""Commands for state that was set aside: aside-list, aside-return, aside-delete. They need no server."""
 
 from __future__ import annotations
 

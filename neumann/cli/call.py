@@ -1,7 +1,7 @@
-"""`Call`: the common options of every verb of `neumann-admin`. `verb` makes a function a verb.
+"""`Call`: the common options of every command of `neumann-admin`. `subcommand` declares one.
 
-A verb is a function of its Call and its own options. It prints through cli/output.py, and fails by raising a
-NeumannError; verbs.py makes one line and an exit code of that.
+A command is a function of its Call and its own options. It prints through cli/output.py, and fails by raising
+a NeumannError; commands.py turns that into one line and an exit code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The directories that verbs work on without a server: an archive, and the data directory of a node.
+"""The directories that commands work on without a server: an archive, and the data directory of a node.
 
 Each comes from the flags, else from the configuration. A node's name may also come from its directory.
 Functions import what only they need: wal-push runs for every segment and must start fast.

@@ -1,4 +1,4 @@
-"""Verbs that give a data directory a new beginning: init-cluster, rejoin.
+"""Commands that reinitialize a data directory: init-cluster, rejoin.
 
 The server of the directory must be stopped, except for rejoin.
 """

@@ -1,7 +1,7 @@
 """The configuration: one frozen value for the whole process.
 
-`load` reads TOML text, the environment and the command line. `check` checks a `Config` that code has made.
-`changes` says which changes a running node can take.
+`load` reads TOML text, the environment and the command line. `check` checks a `Config` that code has built.
+`changes` reports which changes a running node can apply.
 """
 
 from neumann.config.changes import Changes, SettingChange, changes

@@ -1,7 +1,7 @@
-"""The keys of the configuration, their defaults, bounds and relations. Nobody else knows them.
+"""The keys of the configuration, their defaults, bounds and relations. No other module defines them.
 
-Each key says its unit and what a change costs.
-An embedded node makes a `Config` in code and calls `check`; everybody else gets one from the reader,
+Each key states its unit and what a change costs.
+An embedded node builds a `Config` in code and calls `check`; other callers get one from the reader,
 which has called it.
 """
 

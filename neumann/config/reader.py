@@ -1,8 +1,8 @@
-"""Makes one `Config` from TOML text, the environment and the command line; a later source wins.
+"""Builds one `Config` from TOML text, the environment and the command line; a later source wins.
 
 Nothing is guessed or ignored. An unknown key, a wrong type, a key that is given twice, values that contradict
-each other, a key whose feature is not in this release: each raises a ConfigError that names the place and the
-remedy (R13). Nothing here reads a file; the caller passes the text.
+each other, a key whose feature is not in this release: each raises a ConfigError that names its location and
+the remedy (R13). Nothing here reads a file; the caller passes the text.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The doors to the operating system: disk, network, helper process, commands, clock, randomness.
+"""The I/O layer: disk, network, helper processes, commands, clock, randomness.
 
-A node reaches the outside only through one `Env`. So tests/sim can run a whole node on a second
-implementation of each door: a virtual clock, a simulated network, a disk that loses unsynced writes. Timers
-and tasks are asyncio's; in the simulation the event loop itself is virtual.
+A node reaches the operating system only through one `Env`. So tests/sim can run a complete node on a second
+implementation of each interface: a virtual clock, a simulated network, a disk that loses unsynced writes.
+Timers and tasks are asyncio's; in the simulation the event loop itself is virtual.
 
-env/doors.py has `Env` and the protocols; the other modules have the real doors, and runtime.py joins them.
+interfaces.py has `Env` and the protocols. The other modules implement them, and neumann/runtime.py assembles
+an `Env`.
 """
 
 from __future__ import annotations

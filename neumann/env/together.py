@@ -1,7 +1,7 @@
 """Sends what one turn of the event loop has for a connection in few pieces.
 
-uvloop makes a system call of each write, and each may wake the other end. So only the first write goes at
-once, and those that come right behind it follow together, at the end of the turn.
+uvloop makes a system call of each write, and each may wake the other end. So only the first write is sent
+immediately, and those that come right after it follow together, at the end of the turn.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Checks the fields of a decoded array before they become a value: count, types, and no negative number.
 
-A checksum proves that somebody wrote these bytes, not that they make sense; bytes from the network have not
-even that proof. The codecs of small records and peer messages therefore build their values only through this
-module. No number in our formats is negative.
+A checksum shows that the bytes are intact, not that they are valid; bytes from the network do not even have
+one. The codecs of small records and peer messages therefore build their values only through this module. No
+number in our formats is negative.
 """
 
 from __future__ import annotations

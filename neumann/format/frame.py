@@ -19,7 +19,7 @@ once; every node and the archive then get an exact copy of its bytes. All intege
                                commands, each the client's bytes untouched; else one special entry
 
 The header's CRC covers the body's CRC and the parent's chain value, so this one number identifies the whole
-log up to this frame. If only the body is damaged, the header still says which entries it held. Between them
+log up to this frame. If only the body is corrupt, the header still says which entries it held. Between them
 the two CRCs cover every byte.
 """
 

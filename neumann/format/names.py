@@ -1,4 +1,4 @@
-"""Every file and directory name. Only this module makes and parses them.
+"""Every file and directory name. Only this module builds and parses them.
 
     <data_dir>/
       lock                          flock of the running server, or of a tool that changes the directory
@@ -10,11 +10,11 @@
       store/                        the live state
         <index>-<term>.manifest  <digest>.table
       restore.journal               a swap that has begun (recovery/swap.py)
-      aside/<utc>/                  old state, deleted by a person only
+      aside/<utc>/                  old state, deleted only by an operator
 
 A timeline in a file name is `<counter:8>-<random:16 hex>`, so that names sort; a first index has 20 digits.
-In an archive `<timeline>.history` lies beside the segments. A name that ends in `.tmp` is a leftover of a
-crash.
+In an archive `<timeline>.history` is stored beside the segments. A name that ends in `.tmp` is a leftover of
+a crash.
 """
 
 from __future__ import annotations

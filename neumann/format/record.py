@@ -6,8 +6,8 @@
         12     4 length       of the payload
         16     - payload      a MessagePack array
 
-The checksum covers the magic too, so a reader can tell a later version from a damaged one. These 16 bytes
-have the same places in every version. A record fills its file.
+The checksum covers the magic too, so a reader can tell a later version from a corrupt one. These 16 bytes
+have the same offsets in every version. A record fills its file.
 
 A **two-slot** file holds two records, each padded with zeros to SLOT_BYTES. The writer writes and syncs them
 in turn. At start it makes them equal before it answers anything. The readable slot with the higher sequence

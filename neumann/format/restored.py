@@ -1,6 +1,6 @@
 """`raft/restored`: how this directory got its state, if a restore or init-cluster made it.
 
-The record makes both commands idempotent: the same command, typed again, finds its fingerprint here and
+The record makes both commands idempotent: the same command, run again, finds its fingerprint here and
 changes nothing.
 """
 

@@ -1,14 +1,14 @@
-"""The sorted table: an immutable file of rows in the order of their addresses.
+"""The table file (SSTable): an immutable file of rows in the order of their addresses.
 
     magic            8   "NEUTAB" and the version "01"
-    blocks               one behind the other, each:
+    blocks               in sequence, each:
         crc          4   CRC-32C of all that follows of this block
         raw_bytes    4   size of the content, uncompressed
         stored_bytes 4   size of what is stored
         stored           LZ4 block of the content
-    filters              one for each 64 blocks, one behind the other, each:
-        crc          4   CRC-32C of its prints
-        prints           two bytes for each row of those blocks, in their order
+    filters              one for each 64 blocks, in sequence, each:
+        crc          4   CRC-32C of its fingerprints
+        fingerprints     two bytes for each row of those blocks, in their order
     index                MessagePack [first key of each block, end offset of each block,
                          rows up to the end of each block, last key of all]
     footer         104   index_bytes 4, index_crc 4, rows 8, tombstones 8, raw_bytes 8, digest 32,
@@ -18,10 +18,10 @@ A block's content is the MessagePack array [addresses, values, revisions, times]
 length, with nil as the value of a tombstone. A block ends after the row that brings its weight to
 `block_bytes`. A row weighs the characters of its address, the bytes of its value, and ROW_WEIGHT.
 
-A row's print is the low half of the CRC-32C of its address in UTF-8. A reader that looks for a row searches
-the prints of the one block that may hold it, and reads that block only if the print occurs there. For an
-absent row and a block of 250 others, that happens once in 230 times. (A Bloom filter as good as this is half
-as large, but is set bit by bit; prints make a merge only a sixteenth slower.)
+A row's fingerprint is the low half of the CRC-32C of its address in UTF-8. A reader that looks for a row
+searches the fingerprints of the one block that may hold it, and reads that block only if the fingerprint
+occurs there. For an absent row and a block of 250 others, that happens once in 230 times. (A Bloom filter as
+good as this is half as large, but is set bit by bit; fingerprints make a merge only a sixteenth slower.)
 
 The name of a table is its digest: BLAKE2b-256 over the uncompressed contents of its blocks, in order. So
 another release of LZ4, which may compress differently, changes no digest; and the filters follow from the

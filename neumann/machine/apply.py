@@ -1,17 +1,17 @@
 """What the commands of a DATA frame do to the rows (format/command.py describes their layout).
 
 `apply_data` checks the conditions. `derive_rows` gets the list of entries that had no effect and repeats the
-others, so a flush needs only the log, and a memtable makes its rows only when somebody reads. Both run the
+others, so a flush needs only the log, and a memtable makes its rows only when they are read. Both run the
 same loop. It is the node's hot path: a plain put costs a dictionary entry and one tuple, and creates nothing
 else.
 
-Rules (R3). Nothing that was committed raises an error: what is no command changes nothing, on any node. A
+Rules (R3). Nothing that was committed raises an error: an invalid command changes nothing, on any node. A
 row's revision is the index of its entry, and its time is that of the frame. A delete leaves a tombstone, even
 if the row was absent. The conditions of a batch are compared with the state before it. While writes are
-paused, and after this line of history has ended, no client's command has an effect.
+paused, and after this timeline has ended, no client's command has an effect.
 
 The order of checks: is it a command at all; is it the first with its session and serial (sessions.py); are
-writes paused; do its conditions hold. What is no command does not change its session either.
+writes paused; do its conditions hold. An invalid command does not change its session either.
 """
 
 from __future__ import annotations

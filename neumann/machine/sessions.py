@@ -8,14 +8,14 @@ changes nothing, and gets the first one's index and outcome.
 Rules (R3: the log alone decides, and every replica holds the same table).
 * A client must open a session; a first use does not create it. Otherwise the late copy of a command whose
   session was evicted would look like the first command of a new session, and be applied twice.
-* There are at most SESSIONS_MAX sessions. One more evicts the session whose newest command lies furthest back
+* There are at most SESSIONS_MAX sessions. One more evicts the session whose newest command is furthest back
   in the log. A command in an unknown session changes nothing, and gets SESSION_EXPIRED.
 * A session remembers its serials above `highest - SESSION_SERIALS_MAX`, and a client has no more than that
   many open at a time. They may come in any order. An older serial is not applied: SERIAL_FORGOTTEN.
 * A session remembers whatever outcome the first copy had, PAUSED and a failed condition too. So the order of
   checks is: the session, then a pause, then the conditions (apply.py).
 
-The table is part of every manifest. It belongs to one timeline: a restore begins with an empty table, because
+The table is part of every manifest. It belongs to one timeline: a restore starts with an empty table, because
 answers that clients got may come from entries after the restored point (recovery/adopt.py).
 """
 

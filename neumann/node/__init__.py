@@ -1,16 +1,21 @@
-"""The life of a data directory, and the requests of servers, embedding programs and operators.
+"""The life cycle of a data directory, and the requests of servers, embedding programs and operators.
 
-node.py        `Node`, which they call; any node takes any request
-host.py        `Host`: waits, forms, joins, runs, installs and rejoins
-startup.py     what a starting node does: one pure table
+node.py        `Node`, which they call; any node accepts any request
+host.py        `Host`: waits, bootstraps, joins, runs, installs and rejoins
+startup.py     what a starting node does: a pure decision table
+explain.py     the report of --explain-start
 formation.py   how a node without a vote becomes a member
-rejoin.py      how a member gives up its state and joins as new
-forwarding.py  calls of the leader
+rejoin.py      how a member sets its state aside and joins as new
+judgment.py    recovery instructions after a loss of quorum
+guard.py       split-brain detection; lines.py has the fencing rule
+forwarding.py  forwards requests to the leader
+direct.py      fast paths for a single embedded node
 admin.py       the admin operations, each declared once
 inputs.py      the types of their inputs
 operations.py  what the leader does for them
-published.py   read access to published snapshots
+published.py   read access to published snapshots; counting.py counts their rows
 queries.py     scans, SQL, exact counts
+watching.py    watches
 log_reads.py   the log for wal-receive, and its restore points
 status.py      what a node reports about itself
 """

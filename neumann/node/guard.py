@@ -1,8 +1,8 @@
-"""What a leader asks its peers: whether another line of this cluster is served too, and which one gives way.
+"""Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
 
 node/lines.py has the rule. A leader asks at its first leadership, before it serves, and then once a second.
-It asks the configured peers that are no members, or are silent: such a peer may belong to another line.
-Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the lines once a start.
+It asks the configured peers that are not members, or are silent: such a peer may belong to another timeline.
+Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
 """
 
 from __future__ import annotations

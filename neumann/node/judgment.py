@@ -1,15 +1,15 @@
-"""PURE: what to do where nobody leads, as one line of exact steps.
+"""PURE: builds recovery instructions for a cluster that has lost quorum, as one line of exact steps.
 
-The facts are what each node said of itself. `/health`, `cluster-status`, `--explain-start` and the log print
-the line that `way_on` makes of them. Every node makes the same line of the same facts, so it does no harm if
-several people follow it. Its steps are separated by `; `, and are typed in this order:
+The input is what each node reported about itself. `/health`, `cluster-status`, `--explain-start` and the log
+print the line that `way_on` builds from it. Every node builds the same line from the same input, so it does
+no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
 
     start n2 at HOST:PORT, n3 at HOST:PORT      the server there; if it runs, correct `peers` here
     stop n1                                     the server there
-    neumann-admin VERB ... on n1                the command on that machine
-    if n2 is lost for good: STEP; ...           the rest of the line, only if that is so
+    neumann-admin COMMAND ... on n1             the command on that machine
+    if n2 is permanently lost: STEP; ...        the rest of the line, only if that is so
 
-tests/advice types these lines, and checks what becomes of the cluster.
+tests/advice runs these lines, and checks what becomes of the cluster.
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
-"""Two lines of one cluster meet: which of them gives way. PURE.
+"""Fencing: decides which of two timelines of one cluster ends when they meet. PURE.
 
-A line is a timeline with its number. Each restore makes a new one, and nodes of the old one may come back.
-The rule: a restore takes over a cluster that stood still, and a cluster that ran on through the restore keeps
-running. Only leaders ask and judge, and giving way is a committed entry, `Ended`.
+Each restore creates a timeline with a higher number, and nodes of the old one may come back.
+The rule: a restore takes over a cluster that was inactive, and a cluster that was active during the restore
+keeps running. Only leaders evaluate this, and fencing is a committed entry, `Ended`.
 
-1. The line with the lower number gives way if it stood still when the other one was made. Its log says so:
-   the frames before and after that moment are of different terms. (While log time waits for wrong clocks,
-   replica/log_time.py, a line that runs looks the same.)
-2. The higher line takes no writes while it meets a lower one that has not ended. After LIMIT_ROUNDS rounds of
-   questions it gives way itself: the lower one had the time to judge, and keeps running.
+1. The lower timeline is fenced if it was inactive when the other one was created. Its log shows that:
+   the frames before and after that time are of different terms. (While log time waits for wrong clocks,
+   replica/log_time.py, an active timeline looks the same.)
+2. The higher timeline takes no writes while it meets a lower one that has not ended. After LIMIT_ROUNDS
+   rounds of probes it fences itself: the lower one had time to decide, and keeps running.
 
-So of any number of lines that meet, exactly one remains. The first step does not end the highest one, and the
-second step does not end the lowest one that the first has left. A line that is about to end says that it has
-ended. It does so for one round before the second step, so two lines do not end for each other.
+So of any number of timelines that meet, exactly one remains. The first step does not end the highest one, and
+the second step does not end the lowest one that the first has left. A timeline that is about to end reports
+that it has ended. It does so for one round before the second step, so two timelines do not fence each other.
 """
 
 from __future__ import annotations

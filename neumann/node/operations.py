@@ -1,9 +1,9 @@
 """What the leader does for the admin operations that node/admin.py declares. Three rules hold for all:
 
 - A request is answered by an entry that was proposed after it came. If the caller goes away, the operation
-  goes on.
-- A refused request has changed nothing. RefusedByState (exit code 9): the state is in the way. NotFound (10):
-  there is no such member. Unavailable (8): the reason passes by itself.
+  continues.
+- A refused request has changed nothing. RefusedByState (exit code 9): the state forbids it. NotFound (10):
+  there is no such member. Unavailable (8): a transient error.
 - What has to be remembered is in the log, and not in one node's settings. The configuration holds the removed
   members, the learners that stay learners, and the added nodes that have not joined yet (their storage id is
   empty). The archiving state is there too (R7): an empty archive_command only pauses archiving and keeps the

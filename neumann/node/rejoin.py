@@ -1,25 +1,25 @@
 """`rejoin`: a member gives up its state and joins again as new.
 
-Only a person starts it, and nothing is destroyed: raft/ and store/ go to `aside/`. But the cluster may need
-the state of a voter. So `refusal` lets it go only for one of these reasons:
+Only an operator starts it, and nothing is destroyed: raft/ and store/ go to `aside/`. But the cluster may
+need the state of a voter. So `refusal` lets it go only for one of these reasons:
 
 - A peer's leader serves another history, and this node's state is no part of it.
 - The leader has a majority of the voters without this node. They are up and have everything that is
   committed.
-- The cluster has removed this node (`was_removed`). A peer that has just joined can't prove that, because it
-  may know an older configuration than this node.
+- The cluster has removed this node (`was_removed`). A peer that has just joined can't confirm that, because
+  it may know an older configuration than this node.
 - The server is stopped, no peer answers, and this node is not the only voter. Then the whole cluster is
-  stopped, as before a restore, and the person who typed the command has stopped it.
+  stopped, as before a restore, and the operator who ran the command has stopped it.
 
-**What must hold (R1).** From the moment at which the state goes, every configuration that is in force or may
+**What must hold (R1).** Once the state is set aside, every configuration that is in force or may
 come into force has a majority of voters without this node, with every acknowledged frame. No vote is lost:
 the old storage never votes again, and the node returns as another storage.
 
 **How it is ensured**, however long the steps take, and whichever node leads meanwhile:
 
-1. The node closes its replica. Nobody hears it before its next start, which has a higher start number.
-2. It asks the leader again, because the peers' first answers were true only for that moment. It names the
-   newest term in which it has answered anybody, from its vote record.
+1. The node closes its replica. No peer hears from it before its next start, which has a higher start number.
+2. It asks the leader again, because the peers' first answers were true only at that time. It names the
+   newest term in which it has responded to any peer, from its vote record.
 3. The leader refuses if that term is later than its own. It agrees if no membership change is under way, and
    if a majority of the voters, without this one, was heard just now and has everything that is committed.
    From then on it ignores all messages of this start of the node and of earlier ones, however late they
@@ -27,8 +27,8 @@ the old storage never votes again, and the node returns as another storage.
 4. If the leader agrees, the state goes. Otherwise the replica is opened again, and counts again.
 
 **Why later leaders need not know.** A leader promotes, removes and lets go only because of answers from its
-own leadership. The node has answered nobody in a later term than that of the leader it asked, and in this
-term it no longer counts. A leader of an earlier term can't be elected or commit any more. So a majority
+own leadership. The node has responded to no peer in a later term than that of the leader it asked, and in
+this term it no longer counts. A leader of an earlier term can't be elected or commit any more. So a majority
 without this node elected every later leader, and each later change keeps such a majority. If two nodes ask at
 the same time, neither counts for the other, with one leader or with two.
 """

@@ -1,9 +1,9 @@
-"""`neumann-admin init-cluster --bootstrap`: an operator says that a cluster begins with this node.
+"""`neumann-admin init-cluster --bootstrap`: starts a cluster from this node.
 
 in the data directory            what happens
 a vote, and this node alone      nothing: it was done before, and the command may be repeated
-another vote                     refused. With --new-timeline the node goes on alone with all of its log,
-                                 as a new timeline: the way out of a lost majority
+another vote                     refused. With --new-timeline the node continues alone with all of its log,
+                                 as a new timeline: the recovery from a lost quorum
 data without a vote              adopted as a new timeline
 nothing, and a peer has a vote   refused: the new cluster would compete with the peer's
 nothing, and a peer has data     refused: the peer would join the empty cluster and set its data aside

@@ -2,15 +2,15 @@
 
 `find_path` chooses the newest snapshot that is not after the target, or the empty state if the archive has
 the log from index 1. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
-checks the snapshot's tables. If the target can't be reached, an error says what can be. A restore never does
-less than it was asked for.
+checks the snapshot's tables. If the target can't be reached, an error reports what can be. A restore never
+does less than it was asked for.
 
     BeyondArchive   the target is before the first snapshot, or after the archive's end
     ArchiveGap      something between the snapshot and the target is missing, or the timeline's history
-    Corrupt         a needed file is damaged, empty or short before the target
+    Corrupt         a needed file is corrupt, empty or short before the target
     WrongHistory    files of two clusters, or two timelines that took writes at one time (timelines.py)
 
-`survey` finds what an archive can bring back, with the same functions. So it promises exactly what a restore
+`survey` finds what an archive can restore, with the same functions. So it promises exactly what a restore
 accepts (R14).
 """
 

@@ -1,6 +1,6 @@
-"""Plans a restore: the snapshot, the log, notes for the operator, and whether there is room. Changes nothing.
+"""Plans a restore: the snapshot, the log, notes for the operator, and the disk space needed. Changes nothing.
 
-A plan reads every byte that the restore will use. It is the answer of a dry run, and `restore.py` carries it
+A plan reads every byte that the restore will use. It is the result of a dry run, and `restore.py` carries it
 out.
 """
 

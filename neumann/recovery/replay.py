@@ -1,14 +1,14 @@
-"""Replays archived log on top of a snapshot, and writes the tables of the state at the cut.
+"""Replays archived log on top of a snapshot, and writes the table files of the state at the cut.
 
-Frames go through the same machine as on a running node, and each one's checksum and place in the chain is
-checked. Rows are flushed to tables, and small tables are merged now and then. So the rows are those that a
-replica had, but the tables are others.
+Frames go through the same machine as on a running node, and each one's checksum and position in the chain is
+checked. Rows are flushed to table files, and small ones are merged periodically. So the rows are those that a
+replica had, but the table files differ.
 
-Most of the work is to make rows and write them. So this process only decides which entries have an effect,
-and helpers make the tables of the frames. A condition needs the rows: from there to the next flush this
-process makes them itself, as it always does where it has no helpers.
+Most of the work is to derive rows and write them. So this process only decides which entries have an effect,
+and helper processes write the table files. A condition needs the rows: from there to the next flush this
+process derives them itself, as it always does where it has no helpers.
 
-A snapshot's tables are linked within one data directory, and copied from anywhere else, so that a backup
+A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
 never shares a byte with the new state. They are read three times: by the plan (`check_tables`), by the copy,
 and with every row before the new state is swapped in (`read_content`).
 """

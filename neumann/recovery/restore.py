@@ -1,9 +1,9 @@
 """Carries out the plan of a restore (`wal-replay`).
 
 The steps: lock the directory, finish an interrupted swap, ask the configured peers whether their cluster is
-alive, replay in scratch/, read the result once more, and swap it in. Nothing in place changes before the last
-step, and the old state goes to aside/. If the same command runs again, it finds the record of the first run
-and changes nothing.
+alive, replay in scratch/, read the result once more, and swap it in. The live state does not change before
+the last step, and the old state goes to aside/. If the same command runs again, it finds the record of the
+first run and changes nothing.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Replaces the state in a data directory. The old raft/ and store/ go to `aside/<utc>/` (R12).
 
-Everything happens inside the data directory, because that may be a mount point. The new state is made in
+Everything happens inside the data directory, because that may be a mount point. The new state is built in
 `staging` and then renamed into place under a journal (snapshot/renames.py). So the next start, or the next
 tool, finishes a swap after a crash at any step. Without a journal, `staging` holds only debris.
 
-A person lists what is in aside/, deletes it or takes it back. To take it back is a swap too. A vote that
-returns is still valid: it belongs to its own storage id, which nobody used meanwhile.
+An operator can list, delete or return what is in aside/. Returning it is a swap too. A vote that
+returns is still valid: it belongs to its own storage id, which no node has used since.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""When log time was wrong, as the markers at the ends of segments say, and which targets that concerns.
+"""When log time was wrong, according to the markers at the ends of segments, and which targets that affects.
 
-A marker that finds log time ahead of the clocks says more: what was written before it, and has a later time
-than these clocks, has a wrong time too. So a clock that was ahead while its node ran alone is found, although
-all markers of that time agreed with it. But if the clocks step forward again, they were behind, and the time
-before was right.
+A marker that finds log time ahead of the clocks reveals more: what was written before it, and has a later
+time than these clocks, has a wrong time too. So a clock that was ahead while its node ran alone is found,
+although all markers of that time agreed with it. But if the clocks step forward again, they were behind, and
+the time before was right.
 """
 
 from __future__ import annotations

@@ -1,15 +1,18 @@
 """A replica: what happens to every write, from the client's bytes to a row and the archive.
 
-replica.py     joins the parts, and keeps the order of durability
+replica.py     joins the parts, and enforces the order of durability
 proposer.py    turns client commands into frames
+log_time.py    the timestamp of the next frame
 peers.py       sends and receives the messages of other members
 durability.py  writes vote, log and sync mark
-applier.py     applies committed frames and answers clients
+applier.py     applies committed frames and replies to clients
 reader.py      linearizable reads
-leader.py      what a leader starts by itself: markers, seals, changes of the membership
+leader.py      what a leader starts automatically: markers, seals, membership changes
+expiry.py      deletes expired rows; ages.py measures their age
+changes.py     recent changes for watches; watch_history.py keeps them across a restart
 archiving.py   the leader's side of the archive
 opening.py     opens a data directory and checks it
-answers.py     where answers go
+answers.py     delivers responses
 
-neumann/upkeep has the parts that look after the replica's files.
+neumann/upkeep maintains the replica's files.
 """

@@ -1,11 +1,11 @@
-"""The leader deletes the rows whose time is over.
+"""The leader deletes the rows that have expired.
 
 A row that expires has a record in the table `neumann_expiry`, written by the same batch: the row, its
 revision, and how many seconds it has. So replicas, backups and watchers need to know nothing of it: a row
 goes by an ordinary delete, on the condition that it still has that revision. A later write has another one,
 and stays.
 
-Each node measures the time on a clock that never jumps, from when it applied the record. So a new leader
+Each node measures the time on a monotonic clock, from when it applied the record. So a new leader
 knows it too. Only for records from before the start of its process does log time say how old they were, and
 then each row keeps at least ten seconds, or its whole time if that is shorter: clocks may have been wrong.
 A node without any port has no such grace period: its program may run for less than ten seconds each time.

@@ -1,4 +1,4 @@
-"""What a leader does by itself: markers, seals, the end of a pause, and changes of the membership."""
+"""What a leader does automatically: markers, seals, the end of a pause, and membership changes."""
 
 from __future__ import annotations
 

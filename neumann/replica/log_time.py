@@ -1,11 +1,11 @@
-"""Log time: what time the next frame gets, and how true that is (architecture: The log).
+"""Log time: what time the next frame gets, and how accurate it is (architecture: The log).
 
 The leader's clock gives the time, held to the median of the voters' clocks within a second. Log time never
-goes back: after a clock was ahead, it creeps by 1 ns a frame until true time has caught up. A marker says how
-true the time was since the marker before it, so that a restore knows which times mean nothing.
+goes back: after a clock was ahead, it creeps by 1 ns a frame until true time has caught up. A marker records
+how accurate the time was since the marker before it, so that a restore knows which times mean nothing.
 
-Clocks that are all wrong alike can't be noticed before somebody sets them right. Then the median steps, and
-the next marker says so.
+Clocks that are all wrong alike can't be noticed before they are corrected. Then the median steps, and
+the next marker records it.
 """
 
 from __future__ import annotations

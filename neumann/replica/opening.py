@@ -1,11 +1,12 @@
 """Opens a data directory that has a vote, and refuses one whose parts don't fit together.
 
-`open_replica` runs in a lane before the node answers anything:
+`open_replica` runs in an I/O thread before the node answers anything:
 
 1. Make both slots of the vote and of the sync mark equal, and count this start durably.
 2. Open the newest manifest and the log after it, and check that they meet.
 
-It cuts off only a torn batch above the sync mark, and damage that a floor makes good (R8, `LogLoss`).
+It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (R8,
+`LogLoss`).
 """
 
 from __future__ import annotations

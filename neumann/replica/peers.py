@@ -4,7 +4,7 @@
   there, and only from the (node id, storage id) that the configuration names.
 - One exception, on a leader: a **successor** is another storage that answers at a member's address after the
   named one has been silent for long. The core does not count its votes and acknowledgements until
-  replica/leader.py has given it the place.
+  replica/leader.py has made it the member.
 - Messages of another cluster or timeline are counted, logged once a minute, and dropped (R11).
 """
 

@@ -1,1 +1,1 @@
-"""Verbs on snapshots and repositories of backups."""
+"""Commands for snapshots and backup repositories."""
