@@ -8,7 +8,7 @@ from typing import Self
 from neumann.client.arguments import text
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
-from neumann.env.doors import Disk, Env
+from neumann.env.interfaces import Disk, Env
 from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput, NotFound
 from neumann.format.command import row_key, split_row_key, unpack_value

@@ -12,7 +12,7 @@ from neumann.backup.access import opened
 from neumann.backup.policy import Keep
 from neumann.backup.restoring import prepare
 from neumann.config import BackupConfig, NodeConfig
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
 from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput

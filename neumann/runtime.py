@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from neumann.backends.router import Backends
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 
 if TYPE_CHECKING:
     from neumann.env.tls import Tls

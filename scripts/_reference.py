@@ -27,8 +27,8 @@ from neumann.backup.manage import DeletedBackup, Pin
 from neumann.backup.take import BackupResult
 from neumann.backup.verify import Verification
 from neumann.cli.call import Call
+from neumann.cli.commands import HEADINGS, group
 from neumann.cli.server import parser
-from neumann.cli.verbs import HEADINGS, group
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
 from neumann.format.status import (
@@ -81,7 +81,7 @@ def main() -> None:
 def pages() -> dict[Path, str]:
     """The text of each page."""
     parts = {
-        "cli": ("Command line", ["## `neumann`", "", *server(), "", "## `neumann-admin`", "", *verbs()]),
+        "cli": ("Command line", ["## `neumann`", "", *server(), "", "## `neumann-admin`", "", *commands()]),
         "config": ("Configuration", keys()),
         "http": ("HTTP routes", routes()),
         "python": ("Python API", python()),
@@ -123,19 +123,19 @@ def server() -> Iterator[str]:
     )
 
 
-def verbs() -> Iterator[str]:
-    any_verb = next(iter(group.commands.values()))
+def commands() -> Iterator[str]:
+    any_command = next(iter(group.commands.values()))
     yield "Every command has these options:"
     yield ""
-    yield from flags(parameter for parameter in any_verb.params if parameter.name in _COMMON)
+    yield from flags(parameter for parameter in any_command.params if parameter.name in _COMMON)
     for heading, examples in HEADINGS.items():
         yield from ("", f"### {heading}")
         for name, example in examples.items():
             yield from ("", f"#### {name}", "")
-            yield from verb(group.commands[name], example)
+            yield from command_section(group.commands[name], example)
 
 
-def verb(command: click.Command, example: str) -> Iterator[str]:
+def command_section(command: click.Command, example: str) -> Iterator[str]:
     if command.short_help:  # an alias
         yield from (command.short_help, "", "```text", example, "```")
         return

@@ -33,7 +33,7 @@ assert not hasattr(neumann, "nothing")
 )
 def test_a_short_command_loads_only_what_it_needs(verb: str, unneeded: set[str]) -> None:
     """An archive_command starts for each segment, and most of its time is that of its imports."""
-    code = f"import sys, neumann.cli.verbs, neumann.cli.{verb}; print(*sys.modules)"
+    code = f"import sys, neumann.cli.commands, neumann.cli.{verb}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert f"neumann.cli.{verb}" in done.stdout, done.stderr
     assert not unneeded & set(done.stdout.split())

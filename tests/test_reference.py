@@ -11,8 +11,8 @@ from typing import Any
 import click
 import pytest
 
+from neumann.cli.commands import group
 from neumann.cli.server import parser
-from neumann.cli.verbs import group
 from neumann.config import Config
 from neumann.errors import all_error_classes
 from neumann.node.admin import OPERATIONS

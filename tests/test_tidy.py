@@ -201,7 +201,7 @@ def pure_packages_do_no_io(modules: list[Module]) -> list[str]:
     ]
 
 
-def only_doors_touch_the_os(modules: list[Module]) -> list[str]:
+def only_the_io_layer_touches_the_os(modules: list[Module]) -> list[str]:
     wrong = []
     for module in modules:
         if module.part in DOORS:
@@ -314,7 +314,7 @@ ON_THE_PRODUCT: tuple[Rule, ...] = (
     imports_go_down,
     no_cycles,
     pure_packages_do_no_io,
-    only_doors_touch_the_os,
+    only_the_io_layer_touches_the_os,
     only_backends_know_their_kinds,
 )
 ON_EVERYTHING: tuple[Rule, ...] = (
@@ -364,12 +364,12 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (pure_packages_do_no_io, "neumann.format.names", "from pathlib import Path"),
         (pure_packages_do_no_io, "neumann.machine.apply", "from neumann.env import clock"),
         (pure_packages_do_no_io, "neumann.machine.x", "from ..env.clock import Clock"),
-        (only_doors_touch_the_os, "neumann.node.node", "import os.path"),
-        (only_doors_touch_the_os, "neumann.node.node", "def f():\n    from time import time"),
-        (only_doors_touch_the_os, "neumann.archive.x", "from pathlib import Path"),
-        (only_doors_touch_the_os, "neumann.config", "open('/etc/neumann/config.toml')"),
-        (only_doors_touch_the_os, "neumann.archive.x", "datetime.datetime.now(UTC)"),
-        (only_doors_touch_the_os, "neumann.server.rpc", "asyncio.start_server(serve)"),
+        (only_the_io_layer_touches_the_os, "neumann.node.node", "import os.path"),
+        (only_the_io_layer_touches_the_os, "neumann.node.node", "def f():\n    from time import time"),
+        (only_the_io_layer_touches_the_os, "neumann.archive.x", "from pathlib import Path"),
+        (only_the_io_layer_touches_the_os, "neumann.config", "open('/etc/neumann/config.toml')"),
+        (only_the_io_layer_touches_the_os, "neumann.archive.x", "datetime.datetime.now(UTC)"),
+        (only_the_io_layer_touches_the_os, "neumann.server.rpc", "asyncio.start_server(serve)"),
         (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
         (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
         (no_swallowed_errors, "m", "try:\n    f()\nexcept:\n    raise"),

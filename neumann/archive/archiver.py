@@ -37,8 +37,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from neumann.config.keys import PLAIN_PATH
-from neumann.env.doors import CommandEnd, Env
 from neumann.env.files import read_file, write_durable
+from neumann.env.interfaces import CommandEnd, Env
 from neumann.errors import NeumannError
 from neumann.format import history as history_format
 from neumann.format import names

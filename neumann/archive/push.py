@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
-from neumann.env.doors import Files
 from neumann.env.files import FULL, read_file
+from neumann.env.interfaces import Files
 from neumann.errors import (
     BadInput,
     Corrupt,

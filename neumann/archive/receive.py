@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from neumann.archive.push import push_bytes
 from neumann.backends.base import Backend
-from neumann.env.doors import Lane
+from neumann.env.interfaces import Lane
 from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import history as history_format
 from neumann.format import names

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from neumann.backends.location import normalize
-from neumann.env.doors import Files
+from neumann.env.interfaces import Files
 from neumann.errors import BadInput, NotFound
 from neumann.format import names
 

@@ -21,8 +21,8 @@ from typing import NamedTuple, Protocol, Self
 
 from neumann.backends.location import join
 from neumann.backends.remote import ReadAhead, RemoteFile
-from neumann.env.doors import ReadableFile
 from neumann.env.files import no_file
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import ColdObject, Corrupt, Unavailable
 
 
@@ -42,7 +42,7 @@ class Capabilities(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An object in a listing. `kind` is a value of env.doors.KINDS. A cold object must be thawed before it
+    """An object in a listing. `kind` is one of interfaces.KINDS. A cold object must be thawed before it
     can be read. `version` changes when the object is rewritten; it is "" where the storage does not tell."""
 
     size: int

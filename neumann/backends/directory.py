@@ -24,8 +24,8 @@ from neumann.backends.base import (
     read_back_failed,
     taken,
 )
-from neumann.env.doors import FileStat, ReadableFile, WritableFiles
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import FileStat, ReadableFile, WritableFiles
 from neumann.errors import BadInput, NotFound, RefusedByState, Unavailable
 from neumann.format.names import TEMPORARY
 

@@ -18,7 +18,7 @@ import lz4.frame
 
 from neumann.backends.base import Backend, Entry, Stored, Upload
 from neumann.backends.keys import Keyring
-from neumann.env.doors import ReadableFile
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import names
 

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from neumann.backends.router import parallel_reads
-from neumann.env.doors import Files
 from neumann.env.files import read_file
+from neumann.env.interfaces import Files
 
 if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from neumann.env.doors import ReadableFile
+from neumann.env.interfaces import ReadableFile
 
 _AHEAD_BYTES = 4 * 1024 * 1024
 
@@ -18,7 +18,7 @@ class Ranges(Protocol):
 
 
 class RemoteFile:
-    """See doors.ReadableFile. The size is that at the time of opening. Nothing stays open."""
+    """See interfaces.ReadableFile. The size is that at the time of opening. Nothing stays open."""
 
     def __init__(self, storage: Ranges, key: str, size: int) -> None:
         self._storage = storage

@@ -1,6 +1,6 @@
 """Finds the backend of a location, and reads files by their full names.
 
-Recovery and snapshot code reads through `Files` (env/doors.py), so it treats a node's own directory and a
+Recovery and snapshot code reads through `Files` (env/interfaces.py), so it treats a local directory and a
 repository alike, and its messages name paths as the user typed them.
 """
 
@@ -15,7 +15,7 @@ from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
 from neumann.backends.location import normalize, parse
 from neumann.env.disk import RealDisk, inherit_owner
-from neumann.env.doors import Disk, Files, FileStat, ReadableFile
+from neumann.env.interfaces import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
 from neumann.format.names import ENCRYPTED, WAL
 
@@ -118,7 +118,7 @@ class Backends:
         if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
             raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
 
-    # --- doors.Files -----------------------------------------------------------------------------
+    # --- interfaces.Files -----------------------------------------------------------------------------
 
     def open(self, path: str) -> ReadableFile:
         if self.is_on_disk(path):

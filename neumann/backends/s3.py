@@ -34,7 +34,7 @@ from neumann.backends.base import (
     taken,
 )
 from neumann.backends.location import parse
-from neumann.env.doors import ReadableFile
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import AccessDenied, ConfigError, Corrupt, NeumannError, NotFound, Unavailable
 
 PART_BYTES = 16 * 1024 * 1024

@@ -11,8 +11,8 @@ import stat
 import struct
 from typing import IO
 
-from neumann.env.doors import KINDS, FileStat
 from neumann.env.files import no_file
+from neumann.env.interfaces import KINDS, FileStat
 
 SERVERS = (
     "/usr/lib/openssh/sftp-server",

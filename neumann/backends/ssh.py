@@ -32,8 +32,8 @@ from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend, as_entry
 from neumann.backends.remote import RemoteFile
 from neumann.backends.sftp import SERVERS, Sftp
-from neumann.env.doors import KINDS, FileStat, ReadableFile
 from neumann.env.files import no_file
+from neumann.env.interfaces import KINDS, FileStat, ReadableFile
 from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format.names import PART
 
@@ -190,7 +190,7 @@ _Pool = list[_Shell]
 
 
 class SshFiles:
-    """See doors.WritableFiles; every path begins with `host:`. Each call takes a connection from a pool."""
+    """See interfaces.WritableFiles; every path begins with `host:`. Calls use a connection pool."""
 
     def __init__(self, host: str) -> None:
         assert not host.startswith("-")
@@ -398,7 +398,7 @@ class SshFiles:
 
 
 class SshFile(RemoteFile):
-    """See doors.WritableFile. Writes only append."""
+    """See interfaces.WritableFile. Writes only append."""
 
     _storage: SshFiles
 

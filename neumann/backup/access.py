@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import StorageFailed
 from neumann.runtime import file_env
 

@@ -20,8 +20,8 @@ from neumann.backup.checks import READ, Check, read_checks, write_check
 from neumann.backup.extent import note_log
 from neumann.backup.manage import write_pin
 from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
-from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file, size_of
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.checksum import digest

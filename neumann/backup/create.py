@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from neumann.backup.repository import BEGUN, RepositoryFiles
 from neumann.backup.tables import copy_table
-from neumann.env.doors import Files, Openable
+from neumann.env.interfaces import Files, Openable
 from neumann.errors import ColdObject, Corrupt, WrongHistory
 from neumann.format import manifest as manifest_format
 from neumann.format import names

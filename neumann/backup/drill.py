@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from neumann.backup.integrity import compare_rows
 from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.backup.restoring import backup_target, prepare
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored

@@ -63,7 +63,7 @@ class _SnapshotFiles:
 
 
 class _SnapshotFile:
-    """See doors.ReadableFile. Each read is followed by a pause in proportion to its duration, so a backup
+    """See interfaces.ReadableFile. Each read is followed by a pause proportional to its duration, so a backup
     slows down when the node is busy."""
 
     def __init__(self, run: Operation, file: Mapping[str, object]) -> None:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from neumann.backup.known_log import known_segments, open_log
 from neumann.backup.repository import Backup, RepositoryFiles
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
 from neumann.recovery.catalog import restore_points

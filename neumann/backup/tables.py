@@ -12,7 +12,7 @@ from collections.abc import Callable
 from neumann.backends.base import Upload
 from neumann.backends.remote import ReadAhead
 from neumann.backup.repository import RepositoryFiles
-from neumann.env.doors import Openable, ReadableFile
+from neumann.env.interfaces import Openable, ReadableFile
 from neumann.errors import NeumannError
 from neumann.format.manifest import TableRef
 from neumann.store.table_reader import Table

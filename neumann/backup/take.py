@@ -15,8 +15,8 @@ from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
 from neumann.config import Config, hide
-from neumann.env.doors import Clock, Openable
 from neumann.env.files import read_file
+from neumann.env.interfaces import Clock, Openable
 from neumann.errors import ArchiveGap, BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format import manifest as manifest_format
 from neumann.format import names

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from neumann.backup.verify import Verification
-from neumann.env.doors import Env
 from neumann.env.files import read_file, write_durable
+from neumann.env.interfaces import Env
 from neumann.env.owner import make_public
 from neumann.format.times import NS_PER_S
 

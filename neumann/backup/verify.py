@@ -22,7 +22,7 @@ from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.env.clock import sleep
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,

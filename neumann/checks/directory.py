@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.checks.state import State, state_in
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, FormatTooNew, NotFound
 from neumann.format import history as history_format
 from neumann.format import journal as journal_format

@@ -6,8 +6,8 @@ import posixpath
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import command, names, node_files, special, table
 from neumann.format import frame as frame_format

@@ -11,8 +11,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import (
     BadInput,
     Corrupt,

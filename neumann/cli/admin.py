@@ -14,8 +14,8 @@ def main() -> None:
     """The program."""
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
     with extras.needed("neumann-admin", "cli"):
-        from neumann.cli import verbs
+        from neumann.cli import commands
     try:
-        verbs.run()
+        commands.run()
     finally:
         gc.freeze()  # before it ends, Python would search all modules for cycles

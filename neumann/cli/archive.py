@@ -18,15 +18,15 @@ from neumann.backup.known_log import known_segments
 from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import (
     ArchiveOptions,
     archive_options,
     configured_repo,
     find_source,
     open_archive,
+    open_backends,
     open_repository,
-    places,
 )
 from neumann.env import Files
 from neumann.errors import NeumannError, NotFound, WrongHistory
@@ -43,7 +43,7 @@ from neumann.recovery.targets import parse_time
 # --- reading an archive --------------------------------------------------------------------------
 
 
-@verb("wal-list")
+@subcommand("wal-list")
 @archive_options
 def wal_list(call: Call, archive: ArchiveOptions) -> None:
     """Show what an archive covers: restorable windows, restore points and gaps. Reads only headers."""
@@ -53,7 +53,7 @@ def wal_list(call: Call, archive: ArchiveOptions) -> None:
     call.show(body, lambda: "\n".join([*lines, *_problem_lines(body)]))
 
 
-@verb("wal-verify")
+@subcommand("wal-verify")
 @archive_options
 @click.option("--since", metavar="TIME", help="Read only the headers of files that end before this time.")
 def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
@@ -127,7 +127,7 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     return text + [f"note  {output.one_line(note)}" for note in body["notes"]]
 
 
-@verb("wal-search")
+@subcommand("wal-search")
 @archive_options
 @click.option("--table", metavar="T", help="Only rows of this table.")
 @click.option("--key", metavar="K", help="Only rows with this key.")
@@ -158,7 +158,7 @@ def wal_search(
     """
     times = [parse_time(text, time.time_ns()) if text else 0 for text in (since, until)]
     wrong: list[NeumannError] = []
-    with places() as files:
+    with open_backends() as files:
         catalog = _catalog(call, files, archive, find_source(call, files, archive).wal_directory)
         if catalog.is_empty:  # a search of nothing must not succeed
             raise NotFound(f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?")
@@ -206,14 +206,14 @@ def _remark(entry: dict[str, Any]) -> str:
 # --- requests to the leader ----------------------------------------------------------------------
 
 
-@verb("archive-flush")
+@subcommand("archive-flush")
 def archive_flush(call: Call) -> None:
     """Seal the log, and wait until the archive has everything up to now."""
     reply = call.node.post("/admin/archive/flush").body
     call.show(reply, lambda: output.fields(reply))
 
 
-@verb("archive-check")
+@subcommand("archive-check")
 @archive_options
 @click.option("--begin", is_flag=True, help="Start archiving in a cluster created with --as-new-cluster.")
 def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
@@ -229,7 +229,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     """
     named = bool(configured_repo(call, archive) or archive.wal_dir)
     found, window = None, None
-    with places() as files:
+    with open_backends() as files:
         repo = configured_repo(call, archive)
         if repo and call.node.get("/admin/status").body["archive"].get("protect"):
             files.repository(repo, call.key_file).check_access()  # first: it names a missing permission
@@ -274,7 +274,7 @@ def _check_text(body: dict[str, Any]) -> str:
     return text + f"a new machine can restore from there: {begin} .. {body['recoverable']['last_time']}"
 
 
-@verb("archive-stop")
+@subcommand("archive-stop")
 @click.option("--reason", required=True, metavar="TEXT", help="Recorded in the log.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def archive_stop(call: Call, reason: str, yes: bool) -> None:

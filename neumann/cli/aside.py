@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import NodeOptions, changing, find_node
 from neumann.cli.recovery import begin, next_steps
 from neumann.env.clock import RealClock
@@ -20,7 +20,7 @@ _data_dir = click.option("--data-dir", metavar="DIR", help="Data directory. Defa
 _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-@verb("aside-list")
+@subcommand("aside-list")
 @_data_dir
 def aside_list(call: Call, data_dir: str | None) -> None:
     """List old state that a restore, a rejoin or a repair has set aside. Never deleted automatically."""
@@ -30,7 +30,7 @@ def aside_list(call: Call, data_dir: str | None) -> None:
     call.show({"aside": found}, lambda: output.table(columns, rows) if rows else "nothing is set aside")
 
 
-@verb("aside-return")
+@subcommand("aside-return")
 @click.argument("aside_id", metavar="ID")
 @_data_dir
 @_yes
@@ -62,7 +62,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     call.show({"returned": aside_id, "aside": replaced}, lambda: "\n".join([text, *steps]))
 
 
-@verb("aside-delete")
+@subcommand("aside-delete")
 @click.argument("aside_id", metavar="ID")
 @_data_dir
 @_yes

@@ -22,7 +22,7 @@ from neumann.cli import output, settings
 from neumann.config import Config, SecurityConfig, decode, split_address
 from neumann.errors import BadInput, ConfigError
 
-if TYPE_CHECKING:  # loaded by the verbs that ask a node; wal-push runs for each segment and asks none
+if TYPE_CHECKING:  # loaded by the commands that ask a node; wal-push runs for each segment and asks none
     import ssl
 
     from neumann.env.endpoint import Endpoint
@@ -243,7 +243,7 @@ class _Verb(click.Command):
         return rest
 
 
-def verb(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click.Command]]:
+def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click.Command]]:
     """Make a function of (Call, own options) a command with the common options, under one or more names."""
 
     def make(function: Callable[..., None]) -> list[click.Command]:

@@ -12,14 +12,14 @@ import click
 from neumann.backends.location import join, parse
 from neumann.backends.router import Backends
 from neumann.cli import output, settings
-from neumann.cli.call import Call, verb
-from neumann.cli.directories import place_name
+from neumann.cli.call import Call, subcommand
+from neumann.cli.directories import resolve_location
 from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError
 
 
-@verb("cluster-info")
+@subcommand("cluster-info")
 @click.option("--output", "path", metavar="FILE", help="Write to FILE or HOST:PATH instead of the terminal.")
 def cluster_info(call: Call, path: str | None) -> None:
     """Print ids, timeline history, members, snapshot, entries, rows and digest, always as JSON."""
@@ -32,27 +32,27 @@ def cluster_info(call: Call, path: str | None) -> None:
 
 def _write(path: str, text: str) -> None:
     """Replace the file atomically and durably."""
-    places, path = Backends(RealDisk()), place_name(path)
+    backends, path = Backends(RealDisk()), resolve_location(path)
     try:
         _, root, key = parse(path)
-        places.backend(join(root, os.path.dirname(key))).write(os.path.basename(key), text.encode())
+        backends.backend(join(root, os.path.dirname(key))).write(os.path.basename(key), text.encode())
     except OSError as error:
         raise NeumannError(f"{path} can't be written: {error.strerror or error}") from error
     finally:
-        places.close()
+        backends.close()
 
 
 # --- members -------------------------------------------------------------------------------------
 
 
-@verb("member-list")
+@subcommand("member-list")
 def member_list(call: Call) -> None:
     """List the members: role, address, log position and last contact."""
     reply = call.node.get("/admin/members").body
     call.show(reply, lambda: _members_text(reply))
 
 
-@verb("member-add")
+@subcommand("member-add")
 @click.argument("member", metavar="ID=HOST:PORT")
 @click.option("--learner", is_flag=True, help="Keep it a learner until member-promote.")
 def member_add(call: Call, member: str, learner: bool) -> None:
@@ -65,7 +65,7 @@ def member_add(call: Call, member: str, learner: bool) -> None:
     call.show(reply, lambda: f"{_members_text(reply)}\nnext  start {node_id}: it joins automatically")
 
 
-@verb("member-promote")
+@subcommand("member-promote")
 @click.argument("node_id", metavar="ID")
 def member_promote(call: Call, node_id: str) -> None:
     """Make a learner a voter, if it has caught up."""
@@ -74,7 +74,7 @@ def member_promote(call: Call, node_id: str) -> None:
     call.show(reply, lambda: _members_text(reply))
 
 
-@verb("member-remove")
+@subcommand("member-remove")
 @click.argument("node_id", metavar="ID")
 def member_remove(call: Call, node_id: str) -> None:
     """Remove a member, even the leader. Only member-add lets it join again."""
@@ -82,7 +82,7 @@ def member_remove(call: Call, node_id: str) -> None:
     call.show(reply, lambda: _members_text(reply))
 
 
-@verb("leader-transfer")
+@subcommand("leader-transfer")
 @click.option("--to", required=True, metavar="ID", help="The voter to become leader.")
 def leader_transfer(call: Call, to: str) -> None:
     """Make another voter the leader, and wait until it is."""
@@ -119,7 +119,7 @@ def position(line: dict[str, Any]) -> str:
 # --- configuration -------------------------------------------------------------------------------
 
 
-@verb("config-check")
+@subcommand("config-check")
 @click.argument("path", metavar="FILE")
 def config_check(call: Call, path: str) -> None:
     """Validate a configuration file, including the overrides in this environment."""
@@ -136,7 +136,7 @@ def config_check(call: Call, path: str) -> None:
     )
 
 
-@verb("reload")
+@subcommand("reload")
 def reload(call: Call) -> None:
     """Reload the node's configuration. Prints what has changed, and what needs a restart.
 

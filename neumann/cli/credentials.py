@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from neumann.cli import extras, output, settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.config import ROLES
 from neumann.env.tokens import create_token
 
@@ -20,7 +20,7 @@ tls_cert_file = "/etc/neumann/{first}.pem"
 tls_key_file = "/etc/neumann/{first}.key\""""
 
 
-@verb("cert-create")
+@subcommand("cert-create")
 @click.argument("nodes", metavar="ID=HOST[,HOST]...", nargs=-1, required=True)
 @click.option("--dir", "directory", metavar="D", required=True, help="Output directory; created if missing.")
 def cert_create(call: Call, nodes: tuple[str, ...], directory: str) -> None:
@@ -42,7 +42,7 @@ def cert_create(call: Call, nodes: tuple[str, ...], directory: str) -> None:
     )
 
 
-@verb("token-create")
+@subcommand("token-create")
 @click.argument("name")
 @click.argument("role", type=click.Choice(tuple(ROLES)))
 @click.option("--tokens-file", metavar="FILE", help="Append the line to this file; created if missing.")

@@ -85,7 +85,7 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
 
 
 @contextlib.contextmanager
-def places() -> Iterator[Backends]:
+def open_backends() -> Iterator[Backends]:
     """Access to files here, on other hosts and in object stores, while the `with` block runs."""
     found = Backends(RealDisk())
     try:
@@ -99,7 +99,7 @@ def local(path: str | None) -> str:
 
     What is read there may have been made by anybody. So no link in it may lead out of it.
     """
-    found = place_name(path)
+    found = resolve_location(path)
     if found.startswith("/"):
         check_links(found, "name the directory that it leads to: --wal-dir, --snapshot-dir", _OF_ARCHIVES)
     return found
@@ -111,8 +111,8 @@ _OF_ARCHIVES = re.compile(
 """What may be in a place that is read. A person may keep other things beside it."""
 
 
-def place_name(path: str | None) -> str:
-    """The same as `local`, for a place that is written."""
+def resolve_location(path: str | None) -> str:
+    """The same as `local`, for a destination."""
     return resolve(path) if path else ""
 
 
@@ -165,7 +165,7 @@ def configured_repo(call: Call, archive: ArchiveOptions) -> str:
     is the operator's own, and may be built with links."""
     if archive.repo or archive.wal_dir or call.config is None:
         return local(archive.repo)
-    return place_name(call.config.backup.repo)
+    return resolve_location(call.config.backup.repo)
 
 
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
@@ -190,10 +190,10 @@ def open_repository(call: Call, repo: str | None, *, create: bool = False) -> It
     from neumann.backup.repository import RepositoryFiles
     from neumann.env.clock import RealEntropy
 
-    name = place_name(repo) or configured_repo(call, ArchiveOptions())
+    name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
     if not name:
         raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
-    with places() as files:
+    with open_backends() as files:
         if create:
             files.backend(name).make_directory()
         yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES), call.key_file)
@@ -206,7 +206,7 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
         with open_repository(call, repo) as repository:
             yield repository.files, repository
     else:
-        with places() as files:
+        with open_backends() as files:
             yield files, None
 
 

@@ -13,11 +13,11 @@ from neumann.archive.push import push_to
 from neumann.backends.location import resolve
 from neumann.backends.router import Backends
 from neumann.cli import settings
-from neumann.cli.call import Call, key_option, verb
+from neumann.cli.call import Call, key_option, subcommand
 from neumann.env.disk import RealDisk
 
 
-@verb("wal-push")
+@subcommand("wal-push")
 @click.argument("path", metavar="PATH")
 @click.argument("dest", metavar="DEST")
 @click.option("--create", is_flag=True, help="Allow this history file to start an archive in DEST.")

@@ -11,8 +11,8 @@ import click
 from neumann.archive.receive import Closer, ReceiverLag, receive
 from neumann.backends.base import Backend
 from neumann.cli import output
-from neumann.cli.call import Call, key_option, verb
-from neumann.cli.directories import place_name, places
+from neumann.cli.call import Call, key_option, subcommand
+from neumann.cli.directories import open_backends, resolve_location
 from neumann.env.lane import RealLane
 from neumann.env.net import RealNet
 from neumann.errors import Unavailable
@@ -20,7 +20,7 @@ from neumann.errors import Unavailable
 _CLOSE_DELAY_S = 5.0
 
 
-@verb("wal-receive")
+@subcommand("wal-receive")
 @click.argument("dest", metavar="DEST")
 @click.option(
     "--status-interval",
@@ -46,8 +46,8 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     addresses = [member["address"] for member in members]
     if not addresses:
         raise Unavailable("that node knows no members", remedy="choose another with --admin")
-    with places() as files:
-        target = files.archive(place_name(dest), call.key_file)
+    with open_backends() as files:
+        target = files.archive(resolve_location(dest), call.key_file)
         target.probe(repair=True)
         if call.key_file:
             target.make_directory()

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import (
     LocalNode,
     NodeOptions,
@@ -37,7 +37,7 @@ from neumann.recovery import swap
 from neumann.runtime import real_env
 
 
-@verb("init-cluster")
+@subcommand("init-cluster")
 @node_options
 @click.option("--bootstrap", is_flag=True, help="Required: confirms that a new cluster starts here.")
 @click.option(
@@ -113,7 +113,7 @@ def next_steps(place: LocalNode) -> list[str]:
     return [f"next  {after_beginning(place.node_id, place.peers)}", "next  neumann-admin cluster-status"]
 
 
-@verb("rejoin")
+@subcommand("rejoin")
 @click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:

@@ -12,7 +12,7 @@ import click
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.restoring import prepare
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import (
     archive_options,
     ask_cluster,
@@ -23,7 +23,7 @@ from neumann.cli.directories import (
     local,
     node_options,
     open_archive,
-    place_name,
+    resolve_location,
     target_options,
 )
 from neumann.env import Env
@@ -39,7 +39,7 @@ from neumann.recovery.restore import PeerReplies, RestoreReport, ask_peers, carr
 from neumann.runtime import file_env
 
 
-@verb("wal-replay", "backup-restore", "restore")
+@subcommand("wal-replay", "backup-restore", "restore")
 @click.argument("backup", metavar="[BACKUP]", required=False)
 @archive_options
 @node_options
@@ -118,7 +118,7 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
         snapshot_dir=local(archive.snapshot_dir),
         include_tail=local(given["include_tail"]),
         timeline=timeline,
-        to=place_name(given["to"]),
+        to=resolve_location(given["to"]),
         block_bytes=place.config.store.block_bytes,
         segment_bytes=place.config.wal.segment_bytes_max,
         index_jump=given["index_jump"],
@@ -128,7 +128,7 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
         again=given["again"],
         if_log_end=given["if_log_end"],
         jobs=given["jobs"] or 0,
-        protect=place_name(place.config.backup.protect),
+        protect=resolve_location(place.config.backup.protect),
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.cluster import position
 from neumann.errors import BadInput, NeumannError, Unavailable
 from neumann.format.status import ProtectionStatus, Status, StepResult
@@ -22,7 +22,7 @@ _EXPIRES_SOON_S = 30 * 86_400
 _EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
 
 
-@verb("status")
+@subcommand("status")
 def status(call: Call) -> None:
     """Show the verdict, the members and the backups. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN."""
     report = Status(call.node.get("/admin/status").body)
@@ -33,7 +33,7 @@ def status(call: Call) -> None:
     click.get_current_context().exit(_EXIT[report.verdict])
 
 
-@verb("cluster-status")
+@subcommand("cluster-status")
 @click.option("--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait.")
 @click.option("--for", "goal", default="healthy", metavar="leader|healthy|voters=N", help="What to wait for.")
 def cluster_status(call: Call, wait_s: float, goal: str) -> None:
@@ -91,12 +91,12 @@ def _check_repo(call: Call, report: Status) -> None:
 
 
 def _read_repo(call: Call, report: Status) -> dict[str, Any]:
-    from neumann.cli.directories import ArchiveOptions, find_source, places
+    from neumann.cli.directories import ArchiveOptions, find_source, open_backends
     from neumann.recovery.coverage import archived_in, recoverable
     from neumann.recovery.summary import window_facts
 
     try:
-        with places() as files:
+        with open_backends() as files:
             found = recoverable(files, find_source(call, files, ArchiveOptions()), archived_in(report))
     except (Unavailable, OSError) as error:
         return {"error": f"cannot read the repository: {error}", "remedy": "run neumann-admin archive-check"}

@@ -10,7 +10,7 @@ an `Env`.
 
 from __future__ import annotations
 
-from neumann.env.doors import (
+from neumann.env.interfaces import (
     Clock,
     CommandEnd,
     Disk,

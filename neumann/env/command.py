@@ -13,7 +13,7 @@ import signal
 import subprocess
 
 from neumann.env.child import exit_status
-from neumann.env.doors import CommandEnd
+from neumann.env.interfaces import CommandEnd
 
 _STDERR_TAIL_BYTES = 2000
 _READ_BYTES = 65536

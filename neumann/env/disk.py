@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from neumann.env.doors import KINDS, File, FileStat
 from neumann.env.files import no_file
+from neumann.env.interfaces import KINDS, File, FileStat
 from neumann.errors import InUse
 
 _NO_FILE = frozenset({errno.EISDIR, errno.ENXIO, errno.ENODEV})
@@ -69,7 +69,7 @@ def _sync(fd: int, usual: Callable[[int], None]) -> None:
 
 
 class RealFile:
-    """A file descriptor; see doors.File."""
+    """A file descriptor; see interfaces.File."""
 
     __slots__ = ("_fd",)
 
@@ -131,7 +131,7 @@ os.register_at_fork(after_in_child=_release_all)
 
 
 class RealDisk:
-    """See doors.Disk."""
+    """See interfaces.Disk."""
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         flags = os.O_CLOEXEC | (_WRITE if write else os.O_RDONLY)

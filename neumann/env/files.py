@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
-from neumann.env.doors import Disk, Openable, WritableFile, WritableFiles
+from neumann.env.interfaces import Disk, Openable, WritableFile, WritableFiles
 from neumann.errors import Corrupt, DiskFull
 from neumann.format import names
 from neumann.format.segment import SEGMENT_MAGIC
@@ -29,7 +29,7 @@ def is_full(error: BaseException | None) -> bool:
 
 
 def no_file(path: str, kind: str) -> Corrupt:
-    """The error for opening something that is no regular file; `kind` as in doors.KINDS."""
+    """The error for opening something that is no regular file; `kind` as in interfaces.KINDS."""
     what = f"{path}: is a {kind}, and no file"
     return Corrupt(what, remedy="move it away, and look who put it there", detail={"path": path})
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from neumann.env import priority, worker
 from neumann.env.child import python_command
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Files
+from neumann.env.interfaces import Files
 from neumann.errors import StorageFailed
 
 if TYPE_CHECKING:

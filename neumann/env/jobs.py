@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 class RealJobs:
-    """See doors.Jobs."""
+    """See interfaces.Jobs."""
 
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
-from neumann.env.doors import DoneCallback
+from neumann.env.interfaces import DoneCallback
 
 _Work = tuple[Callable[[], Any], DoneCallback]
 _FAST_S, _SMOOTHING = 0.001, 8
@@ -22,7 +22,7 @@ loop, and a stall moves the work back to the thread."""
 
 
 class RealLane:
-    """See doors.Lane. Create it on the event loop that is to get the callbacks."""
+    """See interfaces.Lane. Create it on the event loop that is to get the callbacks."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()

@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgpack
 
 from neumann.config import split_address
-from neumann.env.doors import PeerHandler
+from neumann.env.interfaces import PeerHandler
 from neumann.env.settled import settled
 from neumann.env.tls import Tls, name_of_peer
 from neumann.env.together import Together
@@ -178,7 +178,7 @@ class _Link(asyncio.Protocol):
 
 
 class RealNet:
-    """See doors.Net. `token` authenticates a program that is not a node."""
+    """See interfaces.Net. `token` authenticates a program that is not a node."""
 
     def __init__(self, tls: Tls | None = None, token: str = "") -> None:
         self._tls = tls or Tls()

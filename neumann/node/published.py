@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from neumann.env import Disk
-from neumann.env.doors import ReadableFile
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import BadInput, NotFound, StorageFailed
 from neumann.format import names
 from neumann.snapshot.publish import Published, list_published, table_path

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from neumann.env.doors import Env, Lane
+from neumann.env.interfaces import Env, Lane
 from neumann.errors import NeumannError, Unavailable
 
 T = TypeVar("T")

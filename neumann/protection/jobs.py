@@ -20,7 +20,7 @@ from neumann.backup.known_log import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.config import BackupConfig, Config
-from neumann.env.doors import Disk, Env, Openable, ReadableFile
+from neumann.env.interfaces import Disk, Env, Openable, ReadableFile
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, WrongHistory
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline

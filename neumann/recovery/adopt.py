@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
-from neumann.env.doors import Disk, Env
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
+from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NotFound, WrongHistory
 from neumann.format import names, node_files
 from neumann.format import restored as restored_format

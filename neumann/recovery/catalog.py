@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import is_cold, is_plain_file, parallel_reads, require_warm
-from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk, Files
 from neumann.env.scratch import Spool
 from neumann.errors import (
     ArchiveGap,

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from neumann.archive.sources import Source
-from neumann.env.doors import Disk, Files
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.names import Paths
 from neumann.recovery.catalog import Catalog

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.archive.sources import Source
-from neumann.env.doors import Files
+from neumann.env.interfaces import Files
 from neumann.errors import (
     ArchiveGap,
     BadInput,

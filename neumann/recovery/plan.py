@@ -15,7 +15,7 @@ from typing import NamedTuple
 from neumann.archive import sources
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
-from neumann.env.doors import Disk, Env, Files
+from neumann.env.interfaces import Disk, Env, Files
 from neumann.errors import (
     ArchiveGap,
     BeyondArchive,

@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 from neumann.backends.router import is_cold, require_warm
 from neumann.env import helpers
-from neumann.env.doors import Disk, Files
 from neumann.env.files import size_of
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import names

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from shlex import quote
 from typing import NamedTuple
 
-from neumann.env.doors import Disk, Env, Net
 from neumann.env.files import FULL, read_file
+from neumann.env.interfaces import Disk, Env, Net
 from neumann.errors import (
     Corrupt,
     DiskFull,

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
+from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.journal import Journal, Move

@@ -312,7 +312,7 @@ def _heartbeat_at(heartbeat: Append, append: Append) -> Append:
 
 
 class PeerState(NamedTuple):
-    """The last report of a member, its time of arrival by both clocks (see env.doors.Clock), and the storage
+    """The last report of a member, its arrival time by both clocks (see interfaces.Clock), and the storage
     that sent it."""
 
     status: Status

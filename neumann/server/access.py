@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from neumann.config import ROLES, Config, decode
 from neumann.env.clock import RealClock
-from neumann.env.doors import Files
 from neumann.env.files import read_file
+from neumann.env.interfaces import Files
 from neumann.env.tls import Certificates, Tls, describe, is_encrypted, load_certificates
 from neumann.env.tokens import Token, digest, parse_token, parse_tokens
 from neumann.errors import ConfigError, Forbidden, Unauthorized

@@ -13,7 +13,7 @@ from functools import partial
 
 from aiohttp import web
 
-from neumann.env.doors import Lane, ReadableFile
+from neumann.env.interfaces import Lane, ReadableFile
 from neumann.errors import BadInput, Corrupt
 from neumann.node import published
 from neumann.node.admin import OPERATIONS

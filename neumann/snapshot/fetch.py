@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from neumann.env.doors import Disk, Lane, Net
 from neumann.env.files import write_again
+from neumann.env.interfaces import Disk, Lane, Net
 from neumann.errors import Corrupt, OutcomeUnknown, Unavailable
 from neumann.format import names
 

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from neumann.env.doors import Disk, Lane, Net
 from neumann.env.files import link_over, read_file, write_durable
+from neumann.env.interfaces import Disk, Lane, Net
 from neumann.errors import Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names

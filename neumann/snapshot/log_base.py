@@ -6,7 +6,7 @@ It is made wherever a snapshot replaces a log: in an install, and wherever a new
 
 from __future__ import annotations
 
-from neumann.env.doors import Disk
+from neumann.env.interfaces import Disk
 from neumann.format import names, node_files
 from neumann.format.manifest import Manifest
 from neumann.format.node_files import SyncMark

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
+from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.names import Paths
 from neumann.snapshot.publish import Published, list_published

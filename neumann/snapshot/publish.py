@@ -23,8 +23,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from neumann.backends.prefetch import read_each
-from neumann.env.doors import Disk, Files
 from neumann.env.files import link_over, read_file, write_new
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import Corrupt, FormatTooNew, NotFound
 from neumann.format import manifest as manifest_format
 from neumann.format import names

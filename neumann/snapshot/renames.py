@@ -14,8 +14,8 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Iterable
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file, write_durable
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format import journal as journal_format
 from neumann.format.journal import Journal, Move

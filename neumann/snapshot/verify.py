@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.env.doors import Files
+from neumann.env.interfaces import Files
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.snapshot.publish import open_published, table_path
 from neumann.store.cache import BlockCache

@@ -17,7 +17,7 @@ from itertools import pairwise, repeat
 from operator import ge
 from typing import Final, Literal
 
-from neumann.env.doors import Openable, ReadableFile
+from neumann.env.interfaces import Openable, ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES

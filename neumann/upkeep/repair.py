@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from neumann.env import Disk, Env, Lane
-from neumann.env.doors import DoneCallback
+from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, NeumannError, NotFound, StorageFailed, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint

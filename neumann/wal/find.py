@@ -19,8 +19,8 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, WrongHistory
 from neumann.format import frame as frame_format
 from neumann.format import names

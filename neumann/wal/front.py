@@ -6,8 +6,8 @@ passes them to Log.take_front.
 
 from __future__ import annotations
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format import segment as segment_format
 from neumann.format.ids import LogPoint

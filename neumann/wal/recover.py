@@ -12,8 +12,8 @@ import posixpath
 from collections.abc import Callable
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
 from neumann.env.files import write_again, write_durable
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format.frame import Frame, FrameHeader
 from neumann.format.ids import LogPoint

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from neumann.env.doors import Disk, File
 from neumann.env.files import is_full, naming, read_file, write_durable
+from neumann.env.interfaces import Disk, File
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
 

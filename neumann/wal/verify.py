@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format import segment as segment_format
 from neumann.format.frame import FrameHeader

@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from neumann.env.doors import Disk, File
 from neumann.env.files import is_full
+from neumann.env.interfaces import Disk, File
 from neumann.errors import DiskFull, StorageFailed
 from neumann.format.ids import LogPoint
 from neumann.wal.find import LogFiles, list_segments

@@ -7,8 +7,8 @@ from typing import Generic, TypeVar
 
 from neumann.archive.push import PushResult, push
 from neumann.backends.directory import DirectoryBackend
-from neumann.env.doors import Disk
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import Disk
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History

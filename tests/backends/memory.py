@@ -26,7 +26,7 @@ from neumann.backends.base import (
     missing,
     taken,
 )
-from neumann.env.doors import ReadableFile
+from neumann.env.interfaces import ReadableFile
 from neumann.errors import AccessDenied, Corrupt, NotFound, Unavailable
 from neumann.format.checksum import crc32c
 

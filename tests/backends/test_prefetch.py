@@ -12,7 +12,7 @@ import pytest
 from neumann.backends import prefetch
 from neumann.backends.prefetch import Prefetcher
 from neumann.env.disk import RealDisk
-from neumann.env.doors import File
+from neumann.env.interfaces import File
 
 
 class SlowDisk(RealDisk):

@@ -12,8 +12,8 @@ from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.copy import copy
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.env.doors import ReadableFile
 from neumann.env.files import read_file
+from neumann.env.interfaces import ReadableFile
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
 from neumann.recovery.plan import Request, plan_restore

@@ -9,7 +9,7 @@ import pytest
 
 import neumann
 from neumann import config
-from neumann.cli.verbs import group
+from neumann.cli.commands import group
 from neumann.errors import ConfigError, WrongKey
 from tests.cli.conftest import run_admin
 

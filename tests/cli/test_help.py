@@ -17,7 +17,7 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.checks.directory import verify_directory
 from neumann.cli import output
-from neumann.cli.verbs import COMMON, COMPLETION_VARIABLE, HEADINGS, group
+from neumann.cli.commands import COMMON, COMPLETION_VARIABLE, HEADINGS, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from tests.cli.conftest import Admin, Server

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from neumann import __version__
-from neumann.cli.verbs import group
+from neumann.cli.commands import group
 from tests.cli.conftest import Admin
 
 NOBODY = "http://127.0.0.1:1"

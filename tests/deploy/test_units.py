@@ -14,7 +14,7 @@ from collections import defaultdict
 import pytest
 
 from neumann.cli import server, settings
-from neumann.cli.verbs import group
+from neumann.cli.commands import group
 from neumann.config import NodeConfig
 from neumann.errors import (
     ConfigError,

@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from neumann.env.command import run_command
-from neumann.env.doors import CommandEnd
+from neumann.env.interfaces import CommandEnd
 
 RUNNERS: list[Callable[[Coroutine[Any, Any, CommandEnd]], CommandEnd]] = [asyncio.run, uvloop.run]
 

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from neumann.env.doors import DoneCallback
+from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, StorageFailed, Unavailable
 from neumann.format.message import SnapshotOffer
 from neumann.node.node import Node

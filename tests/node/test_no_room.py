@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import File
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import File
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names, node_files
 from neumann.format.names import Paths

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from neumann.env import Env
-from neumann.env.doors import DoneCallback
+from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.command import ABSENT, encode_put, pack_value

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import File
+from neumann.env.interfaces import File
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.verbs import group
+from neumann.cli.commands import group
 from tests import tools
 from tests.procedures.pages import DOCS, blocks
 from tests.procedures.site import Site, dialogue

@@ -12,7 +12,7 @@ import random
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neumann.env.doors import Disk
+from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import Timeline

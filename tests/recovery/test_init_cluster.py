@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import node_files
 from neumann.format.names import Paths

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Disk
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, InUse, NotFound, RefusedByState
 from neumann.format.names import Paths
 from neumann.recovery import swap

@@ -15,8 +15,8 @@ from pathlib import Path
 from neumann.backends.router import Backends
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Disk, Env
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import Disk, Env
 from neumann.errors import Unavailable
 from neumann.format import command as command_format
 from neumann.format import frame as frame_format

@@ -14,7 +14,7 @@ from dataclasses import fields
 
 import neumann
 import neumann.sync
-from neumann.cli.verbs import group
+from neumann.cli.commands import group
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
 from tests.procedures.cluster import BIN, Member, must

@@ -1,6 +1,6 @@
 """Who may do what, with TLS and tokens: every route and every RPC method, as every kind of caller.
 
-One real node in this process, with `tls = "require"`; certificates and tokens come from the tool's own verbs.
+One real node in this process, with `tls = "require"`; certificates and tokens come from neumann-admin.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import trustme
 from click.testing import CliRunner
 
 import neumann
-from neumann.cli import verbs
+from neumann.cli import commands
 from neumann.config import ROLES, Config, SecurityConfig
 from neumann.env.tls import client_context
 from neumann.env.tokens import create_token, parse_tokens
@@ -55,7 +55,7 @@ class Closed(NamedTuple):
 
 def run(*words: str) -> str:
     """One call of neumann-admin in this process."""
-    result = CliRunner().invoke(verbs.group, words, catch_exceptions=False)
+    result = CliRunner().invoke(commands.group, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.output
 

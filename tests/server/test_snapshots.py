@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 
 from neumann.env.disk import RealDisk, RealFile
-from neumann.env.doors import File
+from neumann.env.interfaces import File
 from neumann.server import snapshots
 from tests.server.conftest import Reply, Web
 

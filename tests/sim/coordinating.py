@@ -23,7 +23,7 @@ from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.expiry import GUARDED
 from tests.sim.checkers.watching import Seen, check_watched
 from tests.sim.clients import AFTER_FAILURE_S, JOURNAL, NOT_READ, TABLE, Client, Setting
-from tests.sim.doors import SimEntropy
+from tests.sim.interfaces import SimEntropy
 
 EXPIRING = "expiring"
 WATCHED = (TABLE, EXPIRING)

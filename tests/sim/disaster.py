@@ -13,7 +13,7 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
 from neumann.recovery import swap
 from neumann.recovery.plan import Request, plan_restore

@@ -1,4 +1,4 @@
-"""The simulated disk: env.doors.Disk in memory, which loses what was not synced.
+"""The simulated disk: env.interfaces.Disk in memory, which loses what was not synced.
 
 A `crash` leaves what the weakest promise of POSIX allows. Of a file: the contents at its last sync and a
 random subset of later writes, torn at sectors. Of names: those at the last sync_dir and a random subset of
@@ -22,8 +22,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from random import Random
 
-from neumann.env.doors import FileStat
 from neumann.env.files import no_file
+from neumann.env.interfaces import FileStat
 from neumann.errors import InUse
 from tests.sim.inode import DirectoryNode, FileNode, LinkNode, NameChange, Node, Resize, Write
 from tests.sim.record import Change, ContentChange, ContentSync, NamesChange, NamesSync
@@ -42,7 +42,7 @@ def _error(number: int, path: str) -> OSError:
 
 
 class SimFile:
-    """See doors.File."""
+    """See interfaces.File."""
 
     def __init__(self, disk: SimDisk, node: FileNode, path: str, write: bool) -> None:
         self._disk = disk
@@ -102,7 +102,7 @@ class SimFile:
 
 
 class SimDisk:
-    """See doors.Disk and the module. `operations` counts the changes so far.
+    """See interfaces.Disk and the module. `operations` counts the changes so far.
 
     `is_dead`: its machine crashed. A write is torn at multiples of `sector_bytes`; a small value tests
     whether code relies on sectors. `record`, if it is a list, gets every change (record.py).
@@ -229,7 +229,7 @@ class SimDisk:
             self.syncs_failed += 1
         return part is not None
 
-    # --- doors.Disk ------------------------------------------------------------------------------
+    # --- interfaces.Disk ------------------------------------------------------------------------------
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> SimFile:
         self.check_alive()

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from neumann.config import Config
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import NeumannError
 from neumann.format import rpc
 from neumann.format.command import row_key
@@ -21,7 +21,7 @@ from neumann.node.node import Node
 from neumann.replica.answers import FutureSink, Version
 from tests.sim.checkers.violation import require
 from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.doors import EPOCH_NS, Mounts, Pace, SimClock, SimCommands, SimEntropy, SimJobs, SimLane
+from tests.sim.interfaces import EPOCH_NS, Mounts, Pace, SimClock, SimCommands, SimEntropy, SimJobs, SimLane
 from tests.sim.loop import Process, SimLoop
 from tests.sim.net import Network, SimNet
 

@@ -1,4 +1,4 @@
-"""The simulated network: the second implementation of env.doors.Net.
+"""The simulated network: the second implementation of env.interfaces.Net.
 
 One `Network` joins all hosts of a world. Each process has its own door to it, a `SimNet`. A message may be
 late, lost, duplicated or overtaken (`Weather`), and each direction between two hosts can be cut alone. A
@@ -23,7 +23,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.env.doors import PeerHandler
+from neumann.env.interfaces import PeerHandler
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
 from tests.sim.loop import Process, SimLoop
@@ -270,7 +270,7 @@ class Network:
 
 
 class SimNet:
-    """See env.doors.Net. The door of one process to the network."""
+    """See env.interfaces.Net. The door of one process to the network."""
 
     def __init__(self, network: Network, process: Process | None, host: str) -> None:
         self.process = process

@@ -12,7 +12,7 @@ from neumann.errors import OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
 from neumann.replica.answers import FutureSink
-from tests.sim.doors import Pace
+from tests.sim.interfaces import Pace
 from tests.sim.keeping import form
 from tests.sim.machine import Machine
 from tests.sim.settings import make_config

@@ -18,7 +18,7 @@ from neumann.format.record import SLOT_BYTES
 from neumann.replica.durability import MARK_INTERVAL_S
 from tests.sim.checkers.archive import is_damaged
 from tests.sim.checkers.replicas import compare_rows
-from tests.sim.doors import Pace
+from tests.sim.interfaces import Pace
 from tests.sim.keeping import form, keep_all_up, watch
 from tests.sim.machine import Machine, Rotten
 from tests.sim.mending import mend, move_damaged_away

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from neumann.env.doors import Env
+from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
 from neumann.node import lines

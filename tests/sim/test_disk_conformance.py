@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Disk
 from neumann.env.files import names_at_the_end, read_file, remove_temporaries, write_durable, write_new
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, InUse
 from tests.sim.disk import SimCrash, SimDisk
 

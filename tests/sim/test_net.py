@@ -1,4 +1,4 @@
-"""The simulated network keeps what doors.Net promises, and breaks no promise of TCP."""
+"""The simulated network keeps what interfaces.Net promises, and breaks no promise of TCP."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Disk, Files
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk, Files
 from neumann.errors import Corrupt, NotFound
 from neumann.format import manifest as manifest_format
 from neumann.format.command import row_key

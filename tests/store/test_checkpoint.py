@@ -31,7 +31,7 @@ from neumann.store.checkpoint import Checkpointer
 from neumann.store.manifests import load_newest
 from neumann.store.store import LsmTree
 from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.doors import Pace, SimJobs, SimLane
+from tests.sim.interfaces import Pace, SimJobs, SimLane
 from tests.sim.loop import Process, ProcessDied, SimLoop
 from tests.store.log import Log, some_command
 from tests.store.rows import HISTORY, Rows, live, manifest_of

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import pytest
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import node_files, special

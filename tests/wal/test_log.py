@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.frame import decode_run

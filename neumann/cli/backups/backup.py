@@ -12,7 +12,7 @@ import click
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import open_repository, repo_option
 from neumann.env import priority
 from neumann.env.clock import RealClock
@@ -29,7 +29,7 @@ _ROUTES = {
 }
 
 
-@verb("backup-create", "backup")
+@subcommand("backup-create", "backup")
 @click.option("--name", default="", metavar="N", help="A name for this backup, in addition to its id.")
 @click.option("--init", is_flag=True, help="Start again in a directory that has lost its history file.")
 @repo_option

@@ -6,7 +6,7 @@ import click
 
 from neumann.backends.keys import create_key_file
 from neumann.cli import settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import open_repository, repo_option
 from neumann.errors import WrongKey
 
@@ -16,7 +16,7 @@ Without this file the backups are lost: keep a copy away from the nodes and the 
 Copy it to every node, and set [backup] encryption_key_file there."""
 
 
-@verb("key-create")
+@subcommand("key-create")
 @click.argument("file")
 def key_create(call: Call, file: str) -> None:
     """Write a new encryption key for repositories to FILE, readable only by you.
@@ -28,7 +28,7 @@ def key_create(call: Call, file: str) -> None:
     call.show({"path": path}, lambda: _CREATED.format(path=path))
 
 
-@verb("key-change")
+@subcommand("key-change")
 @click.argument("new_file")
 @repo_option
 def key_change(call: Call, new_file: str, repo: str | None) -> None:

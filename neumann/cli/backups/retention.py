@@ -17,7 +17,7 @@ from neumann.backup.policy import Keep
 from neumann.backup.verify import QUICK
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import local, open_repository, repo_option, running_timeline
 from neumann.config.keys import BackupConfig
 from neumann.errors import BadInput
@@ -33,7 +33,7 @@ def _keep(call: Call, days: int | None = None, least: int | None = None) -> Keep
     return Keep.of(call.config.backup if call.config is not None else BackupConfig(), days, least)
 
 
-@verb("backup-list")
+@subcommand("backup-list")
 @repo_option
 def backup_list(call: Call, repo: str | None) -> None:
     """List the backups, the restorable windows, and what the next `expire` will do.
@@ -83,7 +83,7 @@ def _window_text(window: dict[str, Any]) -> str:
     return str(first) if from_ns > parse_time(last) else f"{time_text(from_ns, 0)} .. {last[:19]}Z"
 
 
-@verb("expire")
+@subcommand("expire")
 @click.option("--confirm", is_flag=True, help="Apply the plan. Without this, it is only printed.")
 @click.option("--keep-days", type=click.IntRange(1), metavar="N", help="Overrides [backup] keep_full_days.")
 @click.option("--keep-min", type=click.IntRange(1), metavar="N", help="Overrides [backup] keep_min.")
@@ -131,7 +131,7 @@ def _count(items: Sequence[str], noun: str) -> str:
     return f"{len(items):,} {noun}{'' if len(items) == 1 else 's'}"
 
 
-@verb("backup-pin")
+@subcommand("backup-pin")
 @click.argument("wanted", metavar="ID|NAME|latest")
 @click.option("--until", metavar="DATE", help="When the pin ends, such as 2025-01-31. Default: never.")
 @click.option("--remove", is_flag=True, help="Unpin the backup, so that it can expire.")
@@ -149,7 +149,7 @@ def backup_pin(call: Call, wanted: str, until: str | None, remove: bool, repo: s
     call.show({"id": backup_id, "pinned": listing.pin_json(pin)}, lambda: text)
 
 
-@verb("backup-delete")
+@subcommand("backup-delete")
 @click.argument("wanted", metavar="ID|NAME")
 @click.option("--force", is_flag=True, help="Delete it even if it is pinned or still needed.")
 @repo_option
@@ -166,7 +166,7 @@ def backup_delete(call: Call, wanted: str, force: bool, repo: str | None) -> Non
     call.show(deleted._asdict(), lambda: ", although ".join([f"deleted {deleted.id}", *deleted.overridden]))
 
 
-@verb("timeline-retire")
+@subcommand("timeline-retire")
 @click.argument("wanted", metavar="TIMELINE...", nargs=-1, required=True)
 @click.option("--undo", is_flag=True, help="Reinstate a retired timeline.")
 @repo_option
@@ -186,7 +186,7 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
     call.show(body, lambda: f"{'reinstated' if undo else 'retired'} timeline {', '.join(map(str, done))}")
 
 
-@verb("backup-copy")
+@subcommand("backup-copy")
 @click.argument("target", metavar="R2")
 @repo_option
 @click.option("--target-key-file", metavar="FILE", help="Key of R2; '' for none. Default: the same key.")

@@ -8,13 +8,13 @@ import click
 
 from neumann.archive import sources
 from neumann.cli import output
-from neumann.cli.call import Call, verb
-from neumann.cli.directories import local, places
+from neumann.cli.call import Call, subcommand
+from neumann.cli.directories import local, open_backends
 from neumann.snapshot import listing
 from neumann.snapshot.publish import list_published
 
 
-@verb("snapshot")
+@subcommand("snapshot")
 @click.option("--no-wait", is_flag=True, help="Start the snapshot and return immediately.")
 def snapshot(call: Call, no_wait: bool) -> None:
     """Take and publish a snapshot. Returns when a quorum and the queried node have it."""
@@ -22,7 +22,7 @@ def snapshot(call: Call, no_wait: bool) -> None:
     call.show(reply, lambda: output.fields(reply))
 
 
-@verb("snapshot-list")
+@subcommand("snapshot-list")
 @click.option(
     "--dir",
     "directory",
@@ -34,7 +34,7 @@ def snapshot_list(call: Call, directory: str | None) -> None:
     if directory is None:
         found = call.node.get("/admin/snapshots").body["snapshots"]
     else:
-        with places() as files:
+        with open_backends() as files:
             path = sources.directory(files, local(directory), "--dir")
             found = [listing.summary(p) for p in list_published(files, path)]
     call.show({"snapshots": found}, lambda: _list_text(found))
@@ -49,7 +49,7 @@ def _list_text(found: list[dict[str, Any]]) -> str:
     return "\n".join([text, *damage])
 
 
-@verb("restore-point")
+@subcommand("restore-point")
 @click.argument("name")
 @click.option("--no-wait", is_flag=True, help="Do not wait for the archive.")
 def restore_point(call: Call, name: str, no_wait: bool) -> None:

@@ -16,7 +16,7 @@ from neumann.backup.repository import RepositoryFiles
 from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import ask_cluster, open_repository, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
@@ -25,7 +25,7 @@ from neumann.recovery.coverage import NO_CLUSTER
 from neumann.runtime import file_env
 
 
-@verb("verify")
+@subcommand("verify")
 @click.option("--depth", type=click.Choice(tuple(engine.DEPTHS)), default="full", help="Default: full.")
 @repo_option
 def verify(call: Call, depth: str, repo: str | None) -> None:
@@ -40,7 +40,7 @@ def verify(call: Call, depth: str, repo: str | None) -> None:
         _show(call, check(call, repository, engine.DEPTHS[depth]), engine.DEPTHS[depth])
 
 
-@verb("backup-verify")
+@subcommand("backup-verify")
 @click.argument("wanted", metavar="[ID|latest]", default="latest")
 @click.option(
     "--restore", "restores", is_flag=True, help="Read the whole repository, and restore this backup."
@@ -63,7 +63,7 @@ def backup_verify(call: Call, wanted: str, restores: bool, repo: str | None) -> 
         _show(call, check(call, repository, scope), scope)
 
 
-@verb("drill")
+@subcommand("drill")
 @repo_option
 @click.option("--textfile", metavar="FILE", help="Write the result here, for Prometheus' node_exporter.")
 def drill(call: Call, repo: str | None, textfile: str | None) -> None:

@@ -10,12 +10,12 @@ import click
 
 from neumann.checks.inspect import Fields, inspect_file
 from neumann.cli import output, settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound
 
 
-@verb("inspect")
+@subcommand("inspect")
 @click.argument("path", metavar="FILE")
 @click.option("--entries", is_flag=True, help="Print each entry of a segment, or each row of a table file.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Print at most N entries or rows.")

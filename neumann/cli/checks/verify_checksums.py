@@ -23,11 +23,11 @@ from neumann.checks.state import (
 )
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
-from neumann.cli.call import Call, key_option, verb
+from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.directories import (
     local,
+    open_backends,
     open_repository,
-    places,
 )
 from neumann.env.disk import RealDisk, lock_holder
 from neumann.errors import (
@@ -44,7 +44,7 @@ _POLL_S = 0.2
 _INTACT = "no corruption found"
 
 
-@verb("verify-checksums")
+@subcommand("verify-checksums")
 @click.option("--data-dir", metavar="DIR", help="A node's data directory. Default: the configured one.")
 @click.option(
     "--snapshot", "snapshot_dir", metavar="DIR", help="One published snapshot: DIR, HOST:PATH or s3://..."
@@ -139,7 +139,7 @@ def _directory_text(report: Report, holder: int) -> str:
 
 
 def _verify_snapshot(call: Call, path: str, content: bool, reference: Reference | None) -> None:
-    with places() as files:
+    with open_backends() as files:
         found, state = check_snapshot(files, directory(files, path, "--snapshot"), content, reference)
     body = {**_snapshot_facts(found), "content": _state_facts(state), "damage": []}
     lines = [_snapshot_line(found), *_state_lines(state)]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
@@ -36,7 +36,7 @@ def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
     return {} if if_revision is None else {"If-Match": f'"{if_revision}"'}
 
 
-@verb("get")
+@subcommand("get")
 @click.argument("table")
 @click.argument("key")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
@@ -71,7 +71,7 @@ def _row_json(row: Row) -> dict[str, Any]:
     return {"key": row.key, "value": value, "revision": row.revision, "time": time_text(row.time_ns)}
 
 
-@verb("put")
+@subcommand("put")
 @click.argument("table")
 @click.argument("key")
 @click.argument("value", metavar="JSON", required=False)
@@ -109,7 +109,7 @@ def put(
     call.show(reply.body, lambda: f"revision {reply.body['revision']}")
 
 
-@verb("delete")
+@subcommand("delete")
 @click.argument("table")
 @click.argument("key")
 @click.option("--if-revision", type=click.IntRange(0), metavar="N", help="Only if the row has this revision.")
@@ -123,7 +123,7 @@ def delete(call: Call, table: str, key: str, if_revision: int | None) -> None:
     call.show(reply.body, lambda: f"revision {reply.body['revision']}")
 
 
-@verb("delete-all")
+@subcommand("delete-all")
 @click.argument("table")
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -147,7 +147,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
     call.show({"deleted": deleted}, lambda: f"deleted {count(deleted)} of {what}")
 
 
-@verb("tables")
+@subcommand("tables")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 def tables(call: Call, stale: bool) -> None:
     """List the tables that have rows, one per line."""
@@ -155,7 +155,7 @@ def tables(call: Call, stale: bool) -> None:
     call.show(reply, lambda: "\n".join(map(output.one_line, reply["tables"])))
 
 
-@verb("watch")
+@subcommand("watch")
 @click.argument("table")
 @click.option("--prefix", metavar="TEXT", default="", help="Only keys with this prefix.")
 @click.option("--since", type=click.IntRange(1), metavar="N", help="Show changes after this revision.")
@@ -168,7 +168,7 @@ def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | N
         output.write(json.dumps({"op": kind} | data, ensure_ascii=False))
 
 
-@verb("scan")
+@subcommand("scan")
 @click.argument("table")
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option("--start", default="", metavar="KEY", help="First key.")
@@ -218,14 +218,14 @@ def _row_text(call: Call, row: dict[str, Any]) -> str:
     return f"{output.one_line(row['key'])}\t{row['revision']}\t{json.dumps(row['value'], ensure_ascii=False)}"
 
 
-@verb("stats")
+@subcommand("stats")
 def stats(call: Call) -> None:
     """Print statistics of the store. The first is `total_entries`, the exact number of rows."""
     reply = call.node.get("/admin/stats").body
     call.show(reply, lambda: "\n".join(f"{name} {value}" for name, value in reply.items()))
 
 
-@verb("pause-writes")
+@subcommand("pause-writes")
 @click.option(
     "--max",
     "max_duration",
@@ -250,7 +250,7 @@ def _paused_text(reply: dict[str, Any]) -> str:
     return text
 
 
-@verb("resume-writes")
+@subcommand("resume-writes")
 def resume_writes(call: Call) -> None:
     """Resume writes. Exits 9 if the pause had already ended: copied files may then be inconsistent."""
     reply = call.node.post("/admin/writes/resume").body

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from neumann.cli import output, settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import (
     ArchiveOptions,
     TargetOptions,
@@ -25,7 +25,7 @@ from neumann.transfer.export import export_rows
 from neumann.transfer.sources import Source
 
 
-@verb("export")
+@subcommand("export")
 @click.argument("tables", metavar="TABLE...", nargs=-1, required=True)
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option(

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from neumann.cli import output, settings
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.rows.node_rows import NodeRows, count
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
@@ -21,7 +21,7 @@ from neumann.transfer.records import Notice, Reading
 _BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
 
 
-@verb("import")
+@subcommand("import")
 @click.argument("path", metavar="FILE")
 @click.option("--if-absent", is_flag=True, help="Keep existing rows. This is the default.")
 @click.option("--overwrite", is_flag=True, help="Replace existing rows.")

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.offline import open_state
 from neumann.errors import TooLarge
@@ -18,7 +18,7 @@ from neumann.format import values
 _Body = dict[str, Any]
 
 
-@verb("query")
+@subcommand("query")
 @click.argument("sql", metavar="SQL")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @click.option("--rows-max", type=click.IntRange(1), metavar="N", help="Fail if there are more rows.")

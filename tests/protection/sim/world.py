@@ -29,7 +29,7 @@ from neumann.store.manifests import load_newest
 from neumann.store.table_reader import Table
 from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend, Storage
 from tests.sim.disk import SimDisk
-from tests.sim.doors import SimClock, SimEntropy, SimLane
+from tests.sim.interfaces import SimClock, SimEntropy, SimLane
 from tests.sim.loop import ProcessDied
 from tests.sim.machine import Machine
 from tests.sim.net import Network

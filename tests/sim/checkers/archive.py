@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import posixpath
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format import frame, names, segment, special
 from neumann.format.special import Archived

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import posixpath
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from tests.sim.checkers.violation import require

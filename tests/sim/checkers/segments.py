@@ -5,8 +5,8 @@ from __future__ import annotations
 import posixpath
 from itertools import pairwise
 
-from neumann.env.doors import Disk
 from neumann.env.files import read_file
+from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.checksum import digest
 from tests.sim.checkers.violation import require

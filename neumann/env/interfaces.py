@@ -269,7 +269,7 @@ class Net(Protocol):
 
 @dataclass(slots=True)
 class Env:
-    """All doors of one node. `lane(name)` makes a new lane."""
+    """The OS interfaces of one node. `lane(name)` creates an I/O thread."""
 
     clock: Clock
     entropy: Entropy

@@ -1,4 +1,4 @@
-"""The simulated doors keep what env/doors.py promises, in virtual time."""
+"""The simulated doors keep what env/interfaces.py promises, in virtual time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from neumann.env.files import read_file, write_new
 from neumann.errors import StorageFailed
 from tests.sim.disk import SimDisk
-from tests.sim.doors import Pace, SimClock, SimCommands, SimJobs, SimLane
+from tests.sim.interfaces import Pace, SimClock, SimCommands, SimJobs, SimLane
 from tests.sim.loop import Process, SimLoop
 
 

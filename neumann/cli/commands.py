@@ -18,7 +18,7 @@ from click.shell_completion import get_completion_class
 
 from neumann import __version__
 from neumann.cli import output
-from neumann.cli.call import Call, verb
+from neumann.cli.call import Call, subcommand
 from neumann.errors import BadInput, NeumannError, StorageFailed
 
 PROGRAM = "neumann-admin"
@@ -156,7 +156,7 @@ _MODULES = {
     "aside-delete": "neumann.cli.aside",
     "verify-checksums": "neumann.cli.checks.verify_checksums",
     "inspect": "neumann.cli.checks.inspect",
-    "completion": "neumann.cli.verbs",
+    "completion": "neumann.cli.commands",
 }
 """The module of a command, or else of its heading."""
 
@@ -170,8 +170,8 @@ class _Commands(Mapping[str, click.Command]):
     def __init__(self) -> None:
         self._modules = {
             name: _MODULES.get(name) or _MODULES[heading]
-            for heading, verbs in HEADINGS.items()
-            for name in verbs
+            for heading, examples in HEADINGS.items()
+            for name in examples
         }
 
     def __getitem__(self, name: str) -> click.Command:
@@ -207,7 +207,7 @@ class _Group(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = super().get_command(ctx, cmd_name)
         if command is not None:
-            [example] = (verbs[cmd_name] for verbs in HEADINGS.values() if cmd_name in verbs)
+            [example] = (examples[cmd_name] for examples in HEADINGS.values() if cmd_name in examples)
             command.epilog = f"\b\nExample:\n  {example}"
         return command
 
@@ -217,9 +217,9 @@ class _Group(click.Group):
                 formatter.write_dl(list(COMMON.items()))
             formatter.write(f"\n{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n")
             return
-        for heading, verbs in HEADINGS.items():
+        for heading, examples in HEADINGS.items():
             with formatter.section(heading):
-                formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in verbs])
+                formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in examples])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -250,7 +250,7 @@ def group() -> None:
     """Operate a neumann cluster: inspect it, back it up, and restore it."""
 
 
-@verb("completion")
+@subcommand("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(call: Call, shell: str) -> None:
     """Print the completion script of a shell, for its start-up file."""

@@ -22,8 +22,8 @@ import msgpack
 
 from neumann.archive.push import push
 from neumann.backends.directory import DirectoryBackend
-from neumann.env.doors import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.env.files import read_file, write_new
+from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.errors import Corrupt, NeumannError, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire
 from tests.sim.loop import Process, SimLoop
@@ -50,7 +50,7 @@ class Pace:
 
 
 class SimClock:
-    """See env.doors.Clock. `skew_ns` makes its wall clock wrong; `drift` lets it run too fast or too slow."""
+    """See env.interfaces.Clock. `skew_ns` makes its wall clock wrong; `drift` changes its rate."""
 
     def __init__(self, loop: SimLoop, skew_ns: int = 0) -> None:
         self.skew_ns = skew_ns
@@ -87,7 +87,7 @@ class SimClock:
 
 
 class SimEntropy:
-    """See env.doors.Entropy. Everything comes from the seed."""
+    """See env.interfaces.Entropy. Everything comes from the seed."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -100,7 +100,7 @@ class SimEntropy:
 
 
 class SimLane:
-    """See env.doors.Lane. Each piece of work runs at the end of its delay, one after the other."""
+    """See env.interfaces.Lane. Each piece of work runs at the end of its delay, one after the other."""
 
     def __init__(self, process: Process, pace: Pace, random: Random) -> None:
         self._process = process
@@ -158,7 +158,7 @@ class SimLane:
 
 
 class SimJobs:
-    """See env.doors.Jobs. The helper's function runs on the node's own disk, one job at a time."""
+    """See env.interfaces.Jobs. The helper's function runs on the node's own disk, one job at a time."""
 
     def __init__(self, loop: SimLoop, disk: Disk, pace: Pace, random: Random) -> None:
         self._loop = loop
@@ -198,7 +198,7 @@ class SimJobs:
 
 
 class Mounts:
-    """The node's disk and the shared one as one env.doors.Files: `shared_root` is on the latter."""
+    """The node's disk and the shared one as one env.interfaces.Files: `shared_root` is on the latter."""
 
     def __init__(self, disk: Disk, shared: Disk, shared_root: str) -> None:
         self._disk = disk
