@@ -183,6 +183,8 @@ class LeaderArchiving:
         if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:
             index = self._log.seal()
             await self._wait(lambda: self._log.archiving().through >= index)
+        else:  # `close` would kill a running command, and `cp` would leave half a file
+            await self._wait(lambda: not self._log.sealed_segments(self._log.archiving().through))
 
     async def _wait(self, holds: Callable[[], bool]) -> bool:
         """Wait for the archiver. False if it fails, or if this node does not lead."""
@@ -209,8 +211,9 @@ class LeaderArchiving:
         assert self._deadline_s is not None
         context, archiver = self._context, self.archiver
         through = min(context.raft.commit_index, context.wal.synced.point.index)  # R6, R16
-        has_tail = self._log.settings().repository or self._log.client_entries(archiver.pushed_through)
-        if not (self._log.archiving().on and has_tail):
+        after = archiver.pushed_through
+        has_tail = self._log.client_entries(after) or self._log.sealed_segments(after)
+        if not (self._log.archiving().on and (has_tail or self._log.settings().repository)):
             return
         try:
             async with asyncio.timeout_at(self._deadline_s):

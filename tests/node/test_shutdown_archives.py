@@ -76,6 +76,17 @@ async def test_without_a_quorum_the_tail_goes_out_as_a_part_with_a_new_name_each
         push(RealDisk(), str(parts[0]), target)
 
 
+async def test_a_shutdown_does_not_leave_half_a_segment(tmp_path):
+    (archive := tmp_path / "archive").mkdir()
+    command = f"head -c 70 %p > {archive}/%f; sleep 0.3; cp %p {archive}/%f"
+    async with one_node(config_of(tmp_path, archive_command=command)) as node:
+        await node.archive_flush()
+        before = len(list(archive.iterdir()))
+        await node.restore_point("no client wrote here")
+        await until(lambda: len(list(archive.iterdir())) > before, "the copy has begun")
+    assert archived_entries(archive) == 0
+
+
 @pytest.mark.parametrize("failure", ["exit 1", "sleep 600"])
 async def test_a_shutdown_that_cannot_archive_ends_with_a_warning(tmp_path, monkeypatch, caplog, failure):
     monkeypatch.setattr(archiving, "SHUTDOWN_S", 0.6)
