@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from neumann.format import command, values
 from neumann.format.command import EXPIRY_TABLE, prefix_end, row_key, split_row_key
 from neumann.format.history import History
 from neumann.format.times import NS_PER_S, time_text
 from neumann.recovery.targets import parse_time
-from neumann.store.view import View
+
+if TYPE_CHECKING:  # short commands such as `get` import this module and must not load the store
+    from neumann.store.view import View
 
 _OVERDUE_S = 1.0
 """The time left for a row that is due but not deleted yet, so that an export has every row of a scan."""
