@@ -12,7 +12,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No node leads, so nothing is written
+          summary: There is no leader, so writes fail
           description: >-
             Start the nodes that are down: two of three elect a leader again. Where the disks of two are
             gone, one can continue alone. Runbook: "A majority is lost".

@@ -145,7 +145,7 @@ class Reach:
 
 
 class Window(NamedTuple):
-    """States that can be restored: every entry from first to last, every moment between the two times.
+    """States that can be restored: every entry from first to last, any time between the two times.
 
     Times are printed to the nanosecond: after a clock was set back, many writes share a millisecond.
     """
