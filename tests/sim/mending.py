@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 
 from neumann.env.files import read_file
-from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
 from tests.sim.checkers.archive import is_damaged
 from tests.sim.checkers.violation import require
@@ -58,7 +58,7 @@ def move_damaged_away(world: World, said: str) -> bool:
     """
     for name in world.shared.list(ARCHIVE):
         path = f"{ARCHIVE}/{name}"
-        if f"{path} is there with other bytes" in said and "move it away" in said:
+        if f"{name}: exit: exit status {RefusedByState.exit_code}" in said:  # its stderr is only in the log
             data = read_file(world.shared, path)
             require(is_damaged(data, name), f"the archive's {name} is good, and it is said: {said}")
             world.note("moved away", path)

@@ -386,7 +386,7 @@ def test_a_damaged_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() 
 
         await world.until(lambda: world.leader() is not None, LIMIT_S, "another leads")
         process, node = world.leading().running
-        with pytest.raises(OutcomeUnknown, match=r"it is corrupt: .*; move it away") as refused:
+        with pytest.raises(OutcomeUnknown, match="exit status 9") as refused:
             await process.call(node.archive_flush(LIMIT_S))
         assert read_file(world.shared, copy) == damaged
         assert move_damaged_away(world, refused.value.message)
