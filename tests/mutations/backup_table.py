@@ -194,14 +194,14 @@ BUGS = (
         WATCH,
         "if end < archived or max(found.segments, default=0) > end else 0",
         "if max(found.segments, default=0) > end else 0",
-        SIMULATED + "test_a_seed",
+        SIMULATED + "test_a_lost_last_segment_is_uploaded_again",
     ),
     Bug(
         "a lost part of the open segment is not replaced",
         WATCH,
         "            stream.distrust_parts()\n            stream.is_attached = False\n",
         "            pass\n",
-        SIMULATED + "test_a_lost_part_is_replaced_by_its_segment",
+        SIMULATED + "test_a_bad_part_is_replaced_by_its_segment",
     ),
     Bug(
         "a backup with only some of its table files is a base",
@@ -222,7 +222,7 @@ BUGS = (
         STREAM,
         "reached = min(commit_index, replica.wal.synced.point.index)",
         "reached = replica.wal.synced.point.index",
-        SIMULATED + "test_a_seed",
+        SIMULATED + "test_an_uncommitted_write_is_not_uploaded",
     ),
     Bug(
         "the stream continues the log of a second writer",

@@ -16,7 +16,10 @@ ROOT = Path(__file__).resolve().parents[2]
 TESTS_FAILED = 1
 
 
-def test_each_patch_still_applies():
+def test_each_patch_still_applies_and_names_a_test():
+    for bug in BUGS:
+        file, _, name = bug.test.partition("::")
+        assert f"def {name.partition('[')[0]}(" in (ROOT / "tests" / file).read_text(), bug.name
     assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
 
 

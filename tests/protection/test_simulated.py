@@ -418,3 +418,26 @@ async def test_a_copy_with_a_log_of_the_same_length_does_not_continue_the_origin
     storage.is_down = False
     await asyncio.sleep(30)
     assert (await it.ask()).protection.broken and storage.objects == before
+
+
+@simulated
+async def test_a_lost_last_segment_is_uploaded_again(it):
+    storage = await it.start()
+    await it.segments(3)
+    key = it.keys(".wal")[-1]
+    intact = storage.objects.pop(key)
+    await asyncio.sleep(70)
+    assert storage.objects.get(key) == intact
+
+
+@simulated
+async def test_an_uncommitted_write_is_not_uploaded(it):
+    storage = await it.start(nodes=3)
+    await it.world.write()
+    await asyncio.sleep(2)
+    leader, before = it.world.leader(), dict(storage.objects)
+    for host in it.world.hosts:
+        if host is not leader:
+            host.crash(loses_power=False)
+    await it.world.write()
+    assert storage.objects == before
