@@ -173,6 +173,12 @@ def _check_files(
     known = losses.read_losses(repository)
     if scope.backups:
         report.backups, report.problems, report.skipped = integrity.check_backups(repository)
+        if not scope.log and scope.backup not in ("", "latest"):
+            # Which backup is the latest depends on all of them. A named one does not.
+            own = [one.published.path for one in report.backups if scope.backup in (one.id, one.name)]
+            others = [one for one in report.problems if own and one.detail.get("path", own[0]) not in own]
+            report.problems = [one for one in report.problems if one not in others]
+            report.skipped += [f"another backup: {one.message}" for one in others]
     if scope.tables:
         decode = scope.tables == "rows"
         problems, cold = integrity.check_tables(repository, report.backups, decode=decode, progress=progress)

@@ -111,10 +111,9 @@ def test_a_condemned_table_gets_a_copy_of_its_own(
         repository.remove(path)
     newest, before = repository.backups()
     assert newest.is_complete and not before.is_complete
-    verified = typed("backup-verify", newest.id, "--repo", place, "--format", "json").json
-    assert verified["rows"] == 20_000 and [before.id in one["error"] for one in verified["problems"]] == [
-        True
-    ]
+    verified = typed("backup-verify", newest.id, "--repo", place, "--format", "json")
+    assert verified.code == 0 and any(before.id in what for what in verified.json["skipped"])
+    assert typed("backup-verify", "--repo", place).code == 5
 
 
 def test_without_a_majority_the_newest_backup_is_named(tmp_path: Path) -> None:
