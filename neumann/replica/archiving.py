@@ -36,6 +36,7 @@ from neumann.snapshot.segment_file import scan_segment
 from neumann.upkeep.context import Context
 from neumann.upkeep.repair import ReplicaRepair
 from neumann.wal import SegmentInfo
+from neumann.wal.verify import verify_segment
 
 _GATE_INTERVAL_NS = 100_000_000
 _FIND_TIMEOUT_S = 5.0
@@ -242,6 +243,8 @@ class LeaderArchiving:
             is_part = not segment.sealed or segment.last_index > through
             write = partial(_write_tail, context, segment.first_index, through)
             path = await context.lanes.io.run(write) if is_part else segment.path
+            if not is_part:  # `cp` would replace a good copy that this node does not know to be archived
+                await context.lanes.io.run(partial(verify_segment, context.env.disk, path))
             try:
                 if not await self.archiver.push_at_shutdown(path):
                     raise Unavailable(self.archiver.status.last_error)

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -74,6 +75,26 @@ async def test_without_a_quorum_the_tail_goes_out_as_a_part_with_a_new_name_each
     parts[0].write_bytes(parts[0].read_bytes()[:-1])
     with pytest.raises(Corrupt):
         push(RealDisk(), str(parts[0]), target)
+
+
+async def test_a_shutdown_does_not_replace_an_archived_segment_with_a_corrupt_one(tmp_path):
+    """As on a lagging follower, the archive has a segment that the node does not know to be there."""
+    (archive := tmp_path / "archive").mkdir()
+    (mounted := tmp_path / "mounted").touch()
+    command = f"test -e {mounted} && cp %p {archive}/%f"
+    async with one_node(config_of(tmp_path, archive_command=command)) as node:
+        await node.archive_flush()
+        mounted.unlink()
+        await write_rows(node, range(3))
+        await node.snapshot()
+        segment = node.replica.wal.segments()[-2]
+        good = Path(segment.path).read_bytes()
+        (archive / segment.name).write_bytes(good)
+        Path(segment.path).write_bytes(good[:-1] + bytes([good[-1] ^ 1]))
+        status = node.replica.archiving.archiver.status
+        await until(lambda: "checksum" in status.last_error, "the archiver finds the corruption")
+        mounted.touch()
+    assert (archive / segment.name).read_bytes() == good
 
 
 async def test_a_shutdown_does_not_leave_half_a_segment(tmp_path):
