@@ -118,7 +118,7 @@ def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster
         with pytest.raises(WrongHistory, match="may mean either of 2 timelines") as refused:
             plan(production, target)
         for line, made, rows in ((production, "22:13:20", 2), (trial, "23:13:20", 1)):
-            told = f"{own(line)}, made 2023-11-14T{made}.000000000Z, {rows} rows since"
+            told = f"{own(line)}, created 2023-11-14T{made}.000000000Z, {rows} rows since"
             assert told in refused.value.message
         choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
