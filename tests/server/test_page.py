@@ -244,9 +244,11 @@ def faulty(tmp_path_factory):
             member.must_request("POST", "/admin/restore-points", {"name": f"point-{number}"})
         segment()
         member.must_admin("backup-create")
-        shared = {path.name for path in repo.glob("snapshots/*/*.table")}
         segment()
         lost = [segment()]
+        segment()
+        member.must_admin("backup-create")  # starts the second window, which a corrupt backup cannot
+        shared = {path.name for path in repo.glob("snapshots/*/*.table")}
         segment()
         member.must_admin("backup-create", "--name", "after <b>the</b> gap")
         segment()
@@ -297,8 +299,8 @@ def test_markers_do_not_overlap_and_the_legend_has_them_all(browser, faulty, wid
 
 def test_the_table_of_backups(browser, faulty):
     browser.open(faulty.admin_url)
-    browser.wait("document.querySelectorAll('#backups tr').length == 2")
-    corrupt, intact = texts(browser, "#backups tr")
+    browser.wait("document.querySelectorAll('#backups tr').length == 3")
+    corrupt, intact, _ = texts(browser, "#backups tr")
     assert "after <b>the</b> gap" in corrupt and "corrupt" in corrupt and "corrupt" not in intact
     browser.click("#backups button")
     assert browser.run("return how.hidden")
