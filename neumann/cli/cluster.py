@@ -16,7 +16,7 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import resolve_location
 from neumann.config import unknown_names
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput, NeumannError
+from neumann.errors import BadInput, NeumannError, NotFound
 
 
 @subcommand("cluster-info")
@@ -38,6 +38,8 @@ def _write(path: str, text: str) -> None:
         backends.backend(join(root, os.path.dirname(key))).write(os.path.basename(key), text.encode())
     except OSError as error:
         raise NeumannError(f"{path} can't be written: {error.strerror or error}") from error
+    except NotFound as error:  # exit status 1, as for every other file that cannot be written
+        raise NeumannError(f"{path} can't be written: {error.message}", remedy=error.remedy) from error
     finally:
         backends.close()
 
