@@ -70,8 +70,8 @@ def anything_named(disk: SimDisk) -> bool:
 
 def _archive_damage(disk: SimDisk) -> set[str]:
     catalog = Catalog(disk, ARCHIVE)
-    bad = {problem.path for problem in catalog.problems}
-    return bad | {h.path for h in catalog.files if catalog.scan(h, bodies=True).end is not End.SEALED}
+    bad = {h.path for h in catalog.files if catalog.scan(h, bodies=True).end is not End.SEALED}
+    return bad | {problem.path for problem in catalog.problems}  # complete once all files are loaded
 
 
 def read_truth(disk: SimDisk, config: Config) -> Truth:
