@@ -97,10 +97,11 @@ def _problem_lines(body: dict[str, Any]) -> list[str]:
 def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     text = [f"cluster {cluster_id}" for cluster_id in body["clusters"]]
     if len(body["lines"]) > 1:
-        columns = ("timeline", "made", "restored to", "last entry", "writes", "")
-        text.append(output.table(columns, [list(line.values())[:6] for line in body["lines"]]))
+        columns = ("timeline", "created", "restored to", "last entry", "writes", "state")
+        rows = [[*list(line.values())[:5], output.timeline_state(line["state"])] for line in body["lines"]]
+        text.append(output.table(columns, rows))
         text += [
-            f"left out     since {line['left_out_since']}, still there: "
+            f"superseded   writes since {line['left_out_since']} are still restorable: "
             f"wal-replay --timeline {line['timeline']} --until {line['last_time']}, or an earlier time"
             for line in body["lines"]
             if line["left_out_since"]
@@ -116,7 +117,7 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     if body["log"] and not windows:
         text.append("recoverable  nothing: there is no base snapshot")
     text += [
-        f"wrong time   {one['first_time']} .. {one['last_time'] or 'now'}: unreliable timestamps. For "
+        f"clock skew   {one['first_time']} .. {one['last_time'] or 'now'}: unreliable timestamps. For "
         f"entries {one['first_index']} .. {one['last_index']}, choose by --until-index"
         for one in body["wrong_times"]
     ]

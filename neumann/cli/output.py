@@ -161,3 +161,9 @@ def bar(what: str, done: int, of: int, elapsed_s: float, in_bytes: bool = False)
     remaining = f"   {duration(elapsed_s * (1 - share) / share)} left" if share > 0 else ""
     cells = "#" * filled + "." * (_CELLS - filled)
     return f"{what}  [{cells}]  {share:4.0%}   {number(done)} of {number(max(of, done))}{remaining}"
+
+
+def timeline_state(state: str) -> str:
+    """The word for the `state` of a timeline in JSON, whose values are part of the released interface."""
+    words = {"lives": "current", "left": "superseded", "ended": "fenced", "may live": "may be in use"}
+    return words.get(state, state)

@@ -69,7 +69,7 @@ def test_wal_list_shows_all_lines_and_how_to_reach_what_a_restore_left(
     assert (left["timeline"], lives["timeline"]) == (own(cluster), own(child))
     assert (left["state"], lives["state"]) == ("left", "lives")
     assert (lives["writes"], lives["left_out_since"]) == (1, None)
-    (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("left out")]
+    (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("superseded")]
     assert left["left_out_since"] in line
     typed = line.partition("wal-replay ")[2].partition(",")[0].split()
     place = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")

@@ -50,7 +50,8 @@ def backup_list(call: Call, repo: str | None) -> None:
 def _list_lines(body: dict[str, Any]) -> Iterator[str]:
     yield f"{body['repo']}, cluster {', '.join(body['clusters'])}"
     for line in reversed(body["lines"]):
-        yield f"timeline {line['timeline']}, created {line['made'][:19]}Z: {line['state']}"
+        state = output.timeline_state(line["state"])
+        yield f"timeline {line['timeline']}, created {line['made'][:19]}Z: {state}"
         own = [one for one in body["windows"] if one["timeline"] == line["timeline"]]
         windows = [_window_text(one) for one in own if one["first_index"] < one["last_index"]]
         yield from (f"  restorable   {text}" for text in windows or ["only to its backups, if any"])
