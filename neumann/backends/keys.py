@@ -198,7 +198,8 @@ class Keyring:
     def _lost(self) -> Corrupt:
         return Corrupt(
             f"both copies of the wrapped data key of {self._storage.location} are missing or corrupt",
-            remedy=f"restore {COPIES[0]} from an older version or a mirror, or start a new repository",
+            remedy="a leader that has the key in memory rewrites them within a minute. If they stay missing, "
+            f"restore {COPIES[0]} from an older version or a mirror, or start a new repository",
         )
 
 

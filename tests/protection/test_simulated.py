@@ -25,7 +25,7 @@ def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
 
-@pytest.mark.parametrize("seed", range(8, 10))
+@pytest.mark.parametrize("seed", [8, 9, 188])  # 188 deletes both wrapped keys during a job
 def test_a_seed_with_encryption(seed, tmp_path):
     world = simulate(seed, new_key_file(tmp_path))
     assert world.counts["restores checked"]

@@ -172,6 +172,8 @@ class Scenario:
         world, remedy, host = self.world, status.remedy, self.world.leader()
         if not re.search("--init|timeline-retire|move all its files|new repository", remedy):
             return
+        if "If they stay missing" in remedy and not self.needs_operator:
+            return  # the cluster must then become SAFE by itself
         assert self.needs_operator, f"no fault justifies this remedy: {status.reason}"
         world.note("remedy", remedy)
         if "--init" in remedy:
