@@ -38,7 +38,8 @@ def test_common_options_before_the_verb(server: Server, monkeypatch: pytest.Monk
     """Bug: they were unknown there."""
     words = ("--admin", server.url, "--quiet", "--format=json", "tables", "--stale")
     assert "tables" in run_admin(words, {}, monkeypatch).json
-    assert "No such option '--stale'" in run_admin(("--stale", "tables"), {}, monkeypatch).err
+    misplaced = run_admin(("--stale", "tables"), {}, monkeypatch)
+    assert misplaced.code == 2 and "--stale" in misplaced.err
 
 
 def test_tables(ask: Admin) -> None:
