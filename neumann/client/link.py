@@ -92,4 +92,4 @@ class Link(asyncio.Protocol):
 
     def close(self) -> None:
         if self.transport is not None:
-            self.transport.close()
+            self.transport.abort()  # an orderly TLS shutdown waits for the server, and may outlive the loop
