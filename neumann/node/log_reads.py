@@ -101,9 +101,11 @@ class RestorePoints:
     async def find(self, replica: Replica) -> dict[str, Any]:
         """The committed restore points, oldest first, and where the log begins. Unavailable if the node
         stops."""
-        segments, through = replica.wal.segments(), replica.raft.commit_index
+        segments, through = replica.wal.segments(), _reached(replica)
         found: list[RestorePoint] = []
         for segment in segments:
+            if segment.first_index > through:  # its file may not even have a header yet
+                break
             points = self._known.get(segment)
             if points is None:
                 if self._closed:

@@ -67,7 +67,7 @@ async def test_a_sealed_segment_is_read_once(tmp_path: Path) -> None:
         sealed = {segment.path for segment in replica.wal.segments() if segment.sealed}
         disk.read.clear()
         assert _names(await node.restore_points()) == ["a", "b", "last"]
-        assert len(sealed) >= 2 and sealed < set(disk.read)
+        assert len(sealed) >= 2 and sealed == set(disk.read)
         disk.read.clear()
         await node.restore_point("later")
         assert _names(await node.restore_points()) == ["a", "b", "last", "later"]
@@ -113,3 +113,32 @@ async def test_a_node_can_stop_during_a_listing(tmp_path: Path) -> None:
             await listing
         await ending
         assert len(disk.read) == 1
+
+
+async def test_a_listing_skips_a_segment_that_is_being_created(tmp_path: Path) -> None:
+    """Bug: the next segment has no header for an instant, and a listing reported it as corrupt."""
+    created, may_continue = threading.Event(), threading.Event()
+
+    class Slow(RealDisk):
+        is_slow = False
+
+        def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
+            file = super().open(path, write=write, create=create)
+            if self.is_slow and create and path.endswith(".wal"):
+                created.set()
+                may_continue.wait()
+            return file
+
+    env = real_env()
+    env.disk = disk = Slow()
+    async with one_node(config_of(tmp_path), env) as node:
+        await node.restore_point("a")
+        disk.is_slow = True
+        naming = asyncio.create_task(node.restore_point("b"))
+        try:
+            await until(created.is_set, "the next segment is created")
+            assert _names(await node.restore_points()) == ["a"]
+        finally:
+            may_continue.set()
+            await naming
+        assert _names(await node.restore_points()) == ["a", "b"]
