@@ -27,6 +27,7 @@ _NO_FILE = frozenset({errno.EISDIR, errno.ENXIO, errno.ENODEV})
 _WRITE = os.O_RDWR | os.O_NOFOLLOW
 """Never write through a symbolic link: it may point anywhere, and root may be writing."""
 _NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
+_FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 """The file system does not know the request, as with network mounts."""
 _ZEROS_BYTES = 1 << 20
@@ -58,9 +59,9 @@ def _is_on_event_loop() -> bool:
 
 def _sync(fd: int, usual: Callable[[int], None]) -> None:
     """On macOS, fsync leaves the data in the drive's cache, and only F_FULLFSYNC survives a power loss."""
-    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+    if _FULL_SYNC is not None:
         try:
-            fcntl.fcntl(fd, full_sync)
+            fcntl.fcntl(fd, _FULL_SYNC)
             return
         except OSError as error:
             if error.errno not in _UNSUPPORTED:  # an I/O error is final (R9)

@@ -259,7 +259,7 @@ class Peers:
         Voters that were never heard count as having room. SpaceWatch checks this node's own disk.
         """
         voters = self._memberships.voters
-        full = self.without_room(free_bytes_min)
+        full = self.without_room(free_bytes_min) if len(voters) > 1 else None
         if not full or len(voters) - len(full) >= majority(len(voters)):
             return None
         listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))

@@ -229,10 +229,12 @@ class WriteBatch:
 
     def is_small_append(self, bytes_max: int) -> bool:
         """Whether it only appends up to that many bytes, within the space that is already reserved."""
-        match self._operations:
-            case [Append(_, offset, [chunk], _)] if not self._writer.waits_for_room:
-                return len(chunk) <= min(bytes_max, self._writer.room_bytes - offset)
-        return False
+        if len(self._operations) != 1 or self._writer.waits_for_room:
+            return False
+        only = self._operations[0]
+        if not isinstance(only, Append) or len(only.chunks) != 1:
+            return False
+        return len(only.chunks[0]) <= min(bytes_max, self._writer.room_bytes - only.offset)
 
     def run(self) -> Synced:
         """Write and sync. StorageFailed is final; after DiskFull, run this batch or a later one again."""

@@ -250,7 +250,7 @@ def test_full_fsync_is_used_where_it_exists(tmp_path, monkeypatch, failure, fall
     file = RealDisk().open(str(tmp_path / "file"), write=True, create=True)
     monkeypatch.delattr(os, "fdatasync")
     monkeypatch.setattr(os, "fsync", fsyncs.append)
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr("neumann.env.disk._FULL_SYNC", 51)
     monkeypatch.setattr(fcntl, "fcntl", control)
     if fallbacks is None:
         with pytest.raises(OSError):
