@@ -25,8 +25,9 @@ from neumann.client.blocking import LocksAndWatches
 from neumann.client.rows import Operation, Update
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.env.mutex import Mutex
-from neumann.errors import Unavailable
-from neumann.format.command import unpack_value
+from neumann.errors import NotLeader, Unavailable
+from neumann.format import command
+from neumann.machine.outcome import index_of
 
 if TYPE_CHECKING:
     from neumann.embedded import EmbeddedStore
@@ -57,7 +58,7 @@ class Store(LocksAndWatches):
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
-        self._read_here = None if isinstance(store, Client) else store._read_in_thread
+        self._in_process = None if isinstance(store, Client) else store
         self._updating = Turns()
         self._opening = Mutex()
         self._is_closed = False
@@ -87,7 +88,6 @@ class Store(LocksAndWatches):
                 thread.close()
 
     ready = _blocking(neumann.Store.ready)
-    put = _blocking(neumann.Store.put)
     delete = _blocking(neumann.Store.delete)
     tables = _blocking(neumann.Store.tables)
     query = _blocking(neumann.Store.query)
@@ -100,14 +100,38 @@ class Store(LocksAndWatches):
     def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""
         self._running_thread()
-        if self._read_here is not None:  # a switch of threads costs many times the read
+        if self._in_process is not None:  # a switch of threads costs many times the read
             table, key = arguments.text("table", table), arguments.text("key", key)
-            found = self._read_here(table, key)
+            found = self._in_process._read_in_thread(table, key)
             if found is None:
                 return None
             if isinstance(found, tuple):
-                return Row(table, key, unpack_value(found[0] or b""), found[1], found[2])
+                return Row(table, key, command.unpack_value(found[0] or b""), found[1], found[2])
         return self._run(self._store.get(table, key, stale=stale))
+
+    def put(
+        self,
+        table: str,
+        key: str,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        expires_in: float | None = None,
+    ) -> int:
+        """Write a row; returns its revision. See neumann.Store.put."""
+        thread = self._running_thread()
+        if self._in_process is not None and not if_absent and if_revision is None and expires_in is None:
+            raw = command.encode(command.put(table, key, command.pack_value(value)))
+            try:
+                return index_of(*thread.call(self._in_process._submit, raw))
+            except NotLeader:  # nothing was written
+                pass
+        return thread.run(
+            self._store.put(
+                table, key, value, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
+            )
+        )
 
     # The application's generators and callbacks run in the caller's thread. In the store's thread they would
     # stall all other callers, and the renewal of their locks.
@@ -177,7 +201,7 @@ class Store(LocksAndWatches):
                 self._thread = self._open()
             elif not self._thread.is_alive:
                 self._inherited.append(self._thread)
-                self._read_here = None
+                self._in_process = None
                 self._thread, self._updating = LoopThread("neumann.sync"), Turns()
             return self._thread
 

@@ -199,8 +199,9 @@ class Lane(Protocol):
         """Run `work`, then call `done` on the loop."""
         ...
 
-    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
-        """Like `submit`, for work that may cost less than two switches of threads. It may run on the loop."""
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
+        """Like `submit`, for work that may cost less than two switches of threads. It may run on the loop,
+        and with `eager`, `done` is then called before this returns."""
         ...
 
     def run(self, work: Callable[[], Any]) -> Awaitable[Any]:

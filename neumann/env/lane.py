@@ -39,7 +39,7 @@ class RealLane:
             self._is_started = True
             self._thread.start()
 
-    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
         def timed() -> Any:
             started_s = time.perf_counter()
             try:
@@ -50,10 +50,15 @@ class RealLane:
         if self._average_s >= _FAST_S or self._finished != self._submitted:
             self.submit(timed, done)
             return
+        result, error = None, None
         try:
-            self._loop.call_soon(done, timed(), None)
-        except Exception as error:
-            self._loop.call_soon(done, None, error)
+            result = timed()
+        except Exception as caught:
+            error = caught
+        if eager:
+            done(result, error)
+        else:
+            self._loop.call_soon(done, result, error)
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future: asyncio.Future[Any] = self._loop.create_future()

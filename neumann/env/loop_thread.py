@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
@@ -35,6 +35,7 @@ class LoopThread:
                 remedy="gevent.monkey.patch_all(thread=False), or another kind of worker",
             )
         self._loop = new_event_loop()
+        self._waiting: set[Reply[Any]] = set()
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
         self._thread.start()
 
@@ -45,25 +46,36 @@ class LoopThread:
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run the coroutine and return its result. If the waiting thread is interrupted, it is cancelled."""
-        if threading.current_thread() is self._thread:  # it would wait for itself
-            work.close()
+        reply = _TaskReply(work)
+        self._wait(reply, reply.start, self._loop)
+        return reply.result()
+
+    def call(self, start: Callable[..., None], *arguments: object) -> Any:
+        """Call `start(*arguments, reply)` on the loop, and return the result that the reply gets. This is
+        cheaper than a coroutine, and can't be cancelled. `start` must not raise."""
+        reply: Reply[Any] = Reply()
+        self._wait(reply, start, *arguments, reply)
+        return reply.result()
+
+    def _wait(self, reply: Reply[Any], start: Callable[..., None], *arguments: object) -> None:
+        if threading.get_ident() == self._thread.ident:  # it would wait for itself
+            reply.abandon()
             raise BadInput(
                 "the sync store can't be called from its own thread",
                 remedy="call it from another thread, not from a log handler or a finalizer",
             )
-        call = _Call(work)
+        self._waiting.add(reply)
         try:
-            self._loop.call_soon_threadsafe(call.start)
-            call.finished.acquire()
+            self._loop.call_soon_threadsafe(start, *arguments)
+            reply.wait()
         except BaseException:
             if not self._loop.is_closed():
-                self._loop.call_soon_threadsafe(call.cancel)
+                self._loop.call_soon_threadsafe(reply.cancel)
                 raise
-            work.close()
+            reply.abandon()
             raise _closed() from None
-        if call.task.cancelled():
-            raise _closed()
-        return call.task.result()
+        finally:
+            self._waiting.discard(reply)
 
     def close(self) -> None:
         """End the loop and its thread. Calls that other threads still wait for fail."""
@@ -71,25 +83,84 @@ class LoopThread:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+        for reply in self._waiting.copy():
+            if not reply.done():
+                reply.abandon()
+                reply.set_exception(_closed())
 
 
-class _Call(Generic[_T]):
-    """A coroutine submitted to the loop. A bare lock wakes the caller sooner than a concurrent Future."""
+class Reply(Generic[_T]):
+    """A result for a waiting thread, set like an asyncio.Future. A bare lock wakes that thread sooner than a
+    concurrent Future."""
 
-    def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
-        self.task: asyncio.Task[_T]
-        self.finished = threading.Lock()
-        self.finished.acquire()
-        self._work = work
+    def __init__(self) -> None:
+        self._is_done = False
+        self._value: _T
+        self._error: BaseException | None = None
+        self._lock = threading.Lock()
+        self._lock.acquire()
 
-    def start(self) -> None:
-        self.task = asyncio.get_running_loop().create_task(self._work)
-        self.task.add_done_callback(lambda _: self.finished.release())
+    def done(self) -> bool:
+        """Whether it has a result or an error."""
+        return self._is_done
+
+    def set_result(self, value: _T, /) -> None:
+        """Wake the waiting thread with this result."""
+        self._value, self._is_done = value, True
+        self._lock.release()
+
+    def set_exception(self, error: BaseException, /) -> None:
+        """Wake the waiting thread with this error."""
+        self._error, self._is_done = error, True
+        self._lock.release()
+
+    def wait(self) -> None:
+        """Block until it is done. Only one thread may, and only once."""
+        self._lock.acquire()
+
+    def result(self) -> _T:
+        """Return the result, or raise the error."""
+        if self._error is not None:
+            raise self._error
+        return self._value
 
     def cancel(self) -> None:
-        if hasattr(self, "task"):
-            self.task.cancel()
-            self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        """Called on the loop after the waiting thread was interrupted."""
+
+    def abandon(self) -> None:
+        """Called if the loop will never start the work."""
+
+
+class _TaskReply(Reply[_T]):
+    """The result of a coroutine. Its task sets it, because a callback would take another turn of the loop."""
+
+    def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
+        super().__init__()
+        self._work = work
+        self._task: asyncio.Task[None] | None = None
+        self._has_started = False
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._task = loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        self._has_started = True
+        try:
+            self.set_result(await self._work)
+        except asyncio.CancelledError:
+            self.set_exception(_closed())
+        except BaseException as error:
+            if not self.done():  # `close` has responded for a task that ignored its cancellation
+                self.set_exception(error)
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self.abandon()
+
+    def abandon(self) -> None:
+        if not self._has_started:
+            self._work.close()
 
 
 async def _cancel_other_tasks() -> None:

@@ -7,12 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Protocol
 
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.replica.answers import Version
 from neumann.replica.replica import Replica
 from neumann.store.store import COLD
 from neumann.store.table_reader import PeekResult
+
+_WRITES_PER_YIELD = 8
+"""A lone write may complete without suspending. Every eighth one is queued, so that a writer in a loop does
+not starve other tasks, and concurrent writers find each other."""
 
 
 def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> PeekResult:
@@ -35,25 +40,37 @@ def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> P
     return found if found[0] is not None else None
 
 
+class Response(Protocol):
+    """What a write needs of an asyncio.Future. A blocked thread has a cheaper one."""
+
+    def done(self) -> bool: ...
+
+    def set_result(self, result: tuple[int, int], /) -> None: ...
+
+    def set_exception(self, error: BaseException, /) -> None: ...
+
+
 class DirectWrites:
     """The Sink of all writes of an embedded store. A write costs one future, and all share one timer."""
 
     def __init__(self, timeout_s: float) -> None:
-        self.pending: dict[int, tuple[asyncio.Future[tuple[int, int]], float]] = {}
+        self.pending: dict[int, tuple[Response, float]] = {}
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
-        self._last_id = 0
+        self._last_id = self._flushed_id = 0
+        self._is_alone = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def submit(self, replica: Replica, raw: bytes) -> asyncio.Future[tuple[int, int]]:
-        """Queue a command on the leader. The future returns (index, outcome)."""
-        future: asyncio.Future[tuple[int, int]] = self._loop.create_future()
-        self._last_id += 1
-        self.pending[self._last_id] = future, self._loop.time() + self._timeout_s
+    def submit(self, replica: Replica, raw: bytes, future: Response) -> None:
+        """Submit a command on the leader. The future gets (index, outcome), maybe before this returns."""
+        self._last_id = call_id = self._last_id + 1
+        self.pending[call_id] = future, self._loop.time() + self._timeout_s
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout_s, self._expire)
-        replica.proposer.submit(self, (self._last_id,), (raw,))
-        return future
+        if self._is_alone and call_id % _WRITES_PER_YIELD:
+            replica.write_now(self, call_id, raw)
+        else:
+            replica.proposer.submit(self, (call_id,), (raw,))
 
     def close(self) -> None:
         """Call it after the node has stopped, which fails all pending writes."""
@@ -74,7 +91,8 @@ class DirectWrites:
         """It submits no reads."""
 
     def flush(self) -> None:
-        """It collects nothing."""
+        """Writers that shared this frame will probably share the next one, and its one sync."""
+        self._is_alone, self._flushed_id = self._last_id == self._flushed_id + 1, self._last_id
 
     def _expire(self) -> None:
         self._timer = None

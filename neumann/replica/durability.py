@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from neumann.errors import DiskFull
@@ -46,6 +47,8 @@ class Durability:
         vote_file: TwoSlotFile[Vote],
     ) -> None:
         self.vote = vote
+        self.is_eager = False
+        """Whether a batch may complete inside `write`. Most callers of `pump` don't expect that."""
         self._context = context
         self._peers = peers
         self._sync_mark = sync_mark
@@ -133,7 +136,9 @@ class Durability:
         def done(synced: Any, error: BaseException | None) -> None:
             if isinstance(error, DiskFull) and not self._stopped:
                 self._context.disk_full(error)
-                asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._lane.submit, work, done)
+                # `done` must not name itself: the cycle would leave every batch to the garbage collector.
+                again = partial(self._write_batch, batch, vote, after, truncations)
+                asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, again)
                 return
             self._writing = False
             if error is not None:
@@ -151,7 +156,7 @@ class Durability:
                     asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
         if self._is_portless and vote is None and batch is not None and batch.is_small_append(_SHORT_BYTES):
-            self._lane.submit_short(work, done)
+            self._lane.submit_short(work, done, eager=self.is_eager)
         else:
             self._lane.submit(work, done)
 

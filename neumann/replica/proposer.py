@@ -84,6 +84,15 @@ class Proposer:
         if not self._flush_scheduled:
             self._schedule()
 
+    def submit_now(self, sink: Sink, call_id: int, command: bytes) -> None:
+        """Like `submit`, but if nothing is queued, frame the command now instead of waiting for others."""
+        if self._flush_scheduled or self._unanswered_bytes:
+            self.submit(sink, (call_id,), (command,))
+            return
+        self._unanswered_bytes = _cost((command,))
+        self._queue.append((sink, (call_id,), (command,)))
+        self._flush()
+
     def submit_first(self, command: bytes) -> asyncio.Future[tuple[int, int]]:
         """Queue one small command ahead of the others, without back pressure. The future returns (index,
         outcome). An embedded store renews its locks this way."""

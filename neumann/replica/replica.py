@@ -38,7 +38,7 @@ from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
 from neumann.machine.state import MachineState
 from neumann.raft import Raft, RaftConfig, Ready
 from neumann.raft.progress import successor
-from neumann.replica.answers import end_all
+from neumann.replica.answers import Sink, end_all
 from neumann.replica.applier import Applier
 from neumann.replica.archiving import LeaderArchiving, Protector, ReplicaLog
 from neumann.replica.durability import Durability, SyncMarkWriter
@@ -168,6 +168,15 @@ class Replica(Context):
             self._is_pumping = False
         if self._held_timer is None and self.raft.holds_frames:
             self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
+
+    def write_now(self, sink: Sink, call_id: int, command: bytes) -> None:
+        """Submit the command of a lone writer. A sole voter with a fast disk responds before this returns,
+        which saves two turns of the event loop."""
+        self.durability.is_eager = True
+        try:
+            self.proposer.submit_now(sink, call_id, command)
+        finally:
+            self.durability.is_eager = False
 
     def _send_held(self) -> None:
         self._held_timer = None

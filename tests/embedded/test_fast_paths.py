@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -13,7 +15,8 @@ import neumann
 import neumann.sync
 from neumann import Put
 from neumann.env import lane
-from neumann.errors import OutcomeUnknown
+from neumann.env.loop_thread import LoopThread
+from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.node.direct import read_now
 from neumann.replica import applier
 from neumann.store.store import COLD
@@ -98,3 +101,96 @@ async def test_a_write_to_a_stalled_disk_ends_after_timeout_s(tmp_path, monkeypa
                     await db.put("t", "k", 1)
         finally:
             resumed.set()
+
+
+@pytest.fixture
+def fast_disk(monkeypatch):
+    """Any disk counts as fast after some writes. Returns the list of the log's syncs."""
+    syncs, fdatasync = [], os.fdatasync
+
+    def observed(fd):
+        if os.readlink(f"/proc/self/fd/{fd}").endswith(".wal"):
+            syncs.append(fd)
+        fdatasync(fd)
+
+    monkeypatch.setattr(lane, "_FAST_S", 60.0)
+    monkeypatch.setattr(os, "fdatasync", observed)
+    return syncs
+
+
+async def _write_alone(db):
+    for number in range(30):
+        await db.put("t", "k", number)
+
+
+async def test_a_lone_writer_rarely_suspends_but_lets_other_tasks_run(tmp_path, fast_disk):
+    gaps, writes = [], 0
+
+    async def observe():
+        while True:
+            before = writes
+            await asyncio.sleep(0)
+            gaps.append(writes - before)
+
+    async with neumann.open(tmp_path) as db:
+        await _write_alone(db)
+        observer = asyncio.create_task(observe())
+        while writes < 80:
+            await db.put("t", "k", writes)
+            writes += 1
+        observer.cancel()
+    assert max(gaps) == 8
+
+
+async def test_concurrent_writers_share_syncs_after_a_lone_one(tmp_path, fast_disk):
+    async with neumann.open(tmp_path) as db:
+        await _write_alone(db)
+        for syncs_max in (8, 1, 1):
+            fast_disk.clear()
+            revisions = await asyncio.gather(*(db.put("t", str(n), n) for n in range(20)))
+            assert revisions == list(range(revisions[0], revisions[0] + 20))
+            assert 1 <= len(fast_disk) <= syncs_max
+
+
+async def test_a_lone_write_is_not_acknowledged_if_its_sync_fails(tmp_path, monkeypatch, fast_disk):
+    def failing(fd):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    async with neumann.open(tmp_path) as db:
+        await _write_alone(db)
+        with monkeypatch.context() as patch:
+            patch.setattr("neumann.wal.writer.Writer._drain", failing)
+            with pytest.raises(OutcomeUnknown):
+                await db.put("t", "k", "lost")
+        assert read_now(db.node.host.replica, "t\0k") is COLD
+    async with neumann.open(tmp_path) as db:
+        assert (await db.get("t", "k")).value == 29
+
+
+def test_closing_the_sync_store_ends_every_write(tmp_path, fast_disk):
+    acknowledged = {}
+
+    def write(key):
+        with pytest.raises(NeumannError):
+            while True:
+                acknowledged[key] = db.put("t", key, 1)
+
+    with ThreadPoolExecutor(4) as pool:
+        with neumann.sync.open(tmp_path, timeout_s=5) as db:
+            writers = [pool.submit(write, key) for key in "abcd"]
+            while len(acknowledged) < 4:
+                assert not any(writer.done() for writer in writers)
+                time.sleep(0.01)
+        for writer in writers:
+            writer.result(timeout=30)
+    with neumann.sync.open(tmp_path) as db:
+        assert all(db.get("t", key).revision >= revision for key, revision in acknowledged.items())
+
+
+def test_a_call_that_the_loop_never_responds_to_ends_with_the_loop():
+    thread, started = LoopThread("test"), threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(thread.call, lambda reply: started.set())
+        assert started.wait(30)
+        thread.close()
+        assert isinstance(waiting.exception(timeout=30), OutcomeUnknown)

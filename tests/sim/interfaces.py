@@ -116,7 +116,8 @@ class SimLane:
         if len(self._queue) == 1:
             self._begin()
 
-    submit_short = submit
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
+        self.submit(work, done)
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future = self._loop.create_future()
