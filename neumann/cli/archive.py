@@ -33,8 +33,9 @@ from neumann.errors import NeumannError, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.recovery import search as search_engine
-from neumann.recovery.catalog import Catalog, exit_code_of
+from neumann.recovery.catalog import Catalog
 from neumann.recovery.coverage import Archived, recoverable
+from neumann.recovery.log_check import exit_code_of
 from neumann.recovery.path import Survey
 from neumann.recovery.search import Query, search
 from neumann.recovery.summary import survey_facts, window_facts

@@ -43,15 +43,14 @@ from neumann.progress import Progress
 from neumann.recovery import timelines
 from neumann.recovery.catalog import (
     Catalog,
-    LogCheck,
     LogPart,
     SegmentFile,
-    check_log,
     describe_gap,
     describe_lost_log,
     restore_points,
 )
 from neumann.recovery.contradiction import contradiction
+from neumann.recovery.log_check import LogCheck, check_log
 from neumann.recovery.targets import LATEST, Target, TargetKind
 from neumann.recovery.timelines import Lineage, Position, Stretch
 from neumann.snapshot.publish import list_published

@@ -13,7 +13,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError, Corrupt, DiskFull, RefusedByState, Unavailable, WrongHistory
 from neumann.format.manifest import Archiving, Manifest
 from neumann.recovery.adopt import Fork, rebase
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.wal.retention import retain
 from neumann.wal.segment import SegmentInfo
 from tests.archive.archiving import World

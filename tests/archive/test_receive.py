@@ -31,7 +31,8 @@ from neumann.format import history as history_format
 from neumann.format.frame import Frame, Kind, decode_run
 from neumann.format.special import Marker
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.recovery.path import survey
 from tests import distant
 from tests.archive.archiving import HISTORY

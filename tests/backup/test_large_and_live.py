@@ -17,7 +17,8 @@ from neumann.backup.policy import Keep
 from neumann.backup.repository import PIN
 from neumann.backup.verify import FULL, verify
 from neumann.env.disk import RealDisk
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.recovery.path import survey
 from neumann.recovery.summary import survey_facts
 from tests.backup.months import Months, in_memory

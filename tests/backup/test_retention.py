@@ -19,7 +19,8 @@ from neumann.backup.repository import CONDEMNED, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.recovery.plan import Request, plan_restore
 from neumann.recovery.restore import restore
 from neumann.recovery.targets import parse_target

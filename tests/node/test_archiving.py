@@ -24,7 +24,8 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from tests.node.nodes import (
     config_of,
     configs_of,

@@ -17,7 +17,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.replica import applier
 from neumann.replica.applier import ArchiveLag
 from neumann.replica.replica import Replica

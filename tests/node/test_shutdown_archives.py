@@ -13,7 +13,8 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.replica import archiving
 from tests.node.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 

@@ -29,7 +29,8 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import prints_of
-from neumann.recovery.catalog import Catalog, check_log
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
 from neumann.recovery.plan import Plan, Request, plan_restore
 from neumann.recovery.restore import restore
 from neumann.recovery.targets import Target, TargetKind, parse_target

@@ -11,7 +11,7 @@ import pytest
 from neumann.archive.sources import Source
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
-from neumann.recovery.catalog import exit_code_of
+from neumann.recovery.log_check import exit_code_of
 from neumann.recovery.path import survey
 from neumann.recovery.plan import plan_restore
 from neumann.recovery.restore import restore

@@ -23,7 +23,7 @@ from neumann.config.keys import BackupConfig
 from neumann.errors import BadInput
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
-from neumann.recovery.catalog import exit_code_of
+from neumann.recovery.log_check import exit_code_of
 from neumann.recovery.targets import parse_time
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")

@@ -20,8 +20,8 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import ask_cluster, open_repository, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
-from neumann.recovery.catalog import exit_code_of
 from neumann.recovery.coverage import NO_CLUSTER
+from neumann.recovery.log_check import exit_code_of
 from neumann.runtime import file_env
 
 
