@@ -93,7 +93,9 @@ def check_log_files(repository: RepositoryFiles, catalog: Catalog) -> Iterator[N
     for timeline in sorted({segment.timeline for segment in catalog.newest()} & catalog.histories.keys()):
         if (name := names.history_name(timeline)) not in catalog.names:
             yield ArchiveGap(
-                f"{directory}/{name} is missing", remedy=f"copy raft/{name} there from the leader"
+                f"{directory}/{name} is missing",
+                remedy=f"copy raft/{name} there from the leader",
+                detail={"file_kind": "history"},
             )
 
 

@@ -61,10 +61,9 @@ def record_losses(
 
 
 def is_loss(problem: NeumannError) -> bool:
-    """Whether this is missing or corrupt log or backup data, as opposed to a record, a history file, a copy
-    of the data key, or the work of another cluster. An operator can repair those."""
-    is_repairable = re.search(r"/records/|\.history\b|history file|data key", problem.message)
-    return isinstance(problem, ArchiveGap | Corrupt) and not is_repairable
+    """Whether this is missing or corrupt log or backup data. An operator can repair the other problems: the
+    work of another cluster, and the files whose errors name a `file_kind` (record, history, key)."""
+    return isinstance(problem, ArchiveGap | Corrupt) and "file_kind" not in problem.detail
 
 
 def rescan(catalog: Catalog, losses: Losses) -> None:

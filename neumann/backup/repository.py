@@ -228,12 +228,16 @@ class RepositoryFiles:
         where = f"{self.location}/{path}"
         try:
             data = self.read(path)
+            return None if data is None else _decode(f"{kind}/{name}", data, where)
+        except Corrupt as error:
+            error.detail["file_kind"] = "record"
+            raise
         except OSError as error:
             if error.errno not in (errno.EIO, errno.EACCES):
                 raise
             remedy = "make it readable for the user of the service, or delete it"
-            raise Corrupt(f"cannot read {where}: {error.strerror}", remedy=remedy) from error
-        return None if data is None else _decode(f"{kind}/{name}", data, where)
+            text = f"cannot read {where}: {error.strerror}"
+            raise Corrupt(text, remedy=remedy, detail={"file_kind": "record"}) from error
 
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""

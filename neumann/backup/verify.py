@@ -190,6 +190,7 @@ def _check_files(
         try:
             repository.backend.probe()  # both copies of the wrapped key, if it is encrypted
         except (Corrupt, RefusedByState) as error:
+            error.detail["file_kind"] = "key"
             report.problems.append(error)
         _check_log(env, repository, repository.source, scope, cluster, report, known, progress)
     if scope.backups:

@@ -415,6 +415,7 @@ class Catalog:
             if found.timeline != timeline:
                 raise Corrupt(f"{path}: is the history of {found.timeline}")
         except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too
+            error.detail["file_kind"] = "history"
             self.problems.append(Problem(path, timeline, 0, error))
         else:
             self.add_history(found)

@@ -126,6 +126,7 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
             ArchiveGap(
                 f"timeline {timeline}: its history file is missing from the archive",
                 remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
+                detail={"file_kind": "history"},
             )
         )
     return found

@@ -233,6 +233,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
         raise ArchiveGap(
             f"the parent of timeline {min(orphans)} is unknown: its history file is missing",
             remedy="copy the .history files too, or name a --timeline that is known",
+            detail={"file_kind": "history"},
         )
     if not catalog.histories:
         raise BeyondArchive("the source holds neither a log nor a snapshot", remedy="check its path")

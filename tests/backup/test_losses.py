@@ -106,3 +106,11 @@ def test_what_an_operator_can_repair_never_becomes_a_known_loss(months, pattern,
     for _ in range(2):
         report = Repository(months.path).verify()
         assert report.problems and not report.known_losses
+
+
+def test_the_name_of_the_repository_does_not_decide_what_is_a_known_loss(months, tmp_path):
+    path = shutil.copytree(months.path, tmp_path / "records" / "history file")
+    flip(segment_files(f"{path}/wal")[0])
+    assert not Repository(path).verify().ok
+    later = Repository(path).verify()
+    assert later.ok and later.known_losses
