@@ -32,6 +32,8 @@ class Failures:
 
     def __init__(self, metrics: Protected) -> None:
         self.steps: dict[str, Failure] = {}
+        self.recoveries = 0
+        """How often the repository has become usable again."""
         self._metrics = metrics
 
     def add(self, step: str, error: NeumannError) -> int:
@@ -45,8 +47,16 @@ class Failures:
 
     def clear(self, step: str) -> None:
         """Record a successful attempt."""
-        if (failure := self.steps.pop(step, None)) is not None:
-            _log.warning("%s works again after %d failed attempts", step, failure.attempts)
+        was_failing = self.is_failing(step)
+        if (failure := self.steps.pop(step, None)) is None:
+            return
+        _log.warning("%s works again after %d failed attempts", step, failure.attempts)
+        if was_failing and step in ("upload", "probe"):
+            self.recoveries += 1
+            # The status must not repeat a remedy that the operator has just followed.
+            self.steps = {
+                other: one for other, one in self.steps.items() if one.error.message != failure.error.message
+            }
 
     def is_failing(self, step: str) -> bool:
         """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""

@@ -200,8 +200,9 @@ class Leadership:
         pause_s = (
             min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
         )
-        until_s = self._watch.now_s + pause_s
-        while self._watch.now_s < until_s and not self._is_requested:
+        until_s, failures = self._watch.now_s + pause_s, self._failures
+        recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
+        while self._watch.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
             await asyncio.sleep(_SCHEDULE_S)
 
     def _is_blocked(self, view: View) -> bool:

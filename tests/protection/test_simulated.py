@@ -11,6 +11,7 @@ from neumann.backup.checks import read_checks
 from neumann.format.status import Status
 from neumann.protection import leadership, watch
 from neumann.protection.listings import Listings
+from neumann.protection.service import Protection
 from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
 from tests.protection.sim.scenario import Scenario, new_key_file, simulate
 from tests.protection.sim.world import DAY_S, Host, Unversioned
@@ -20,7 +21,7 @@ from tests.sim.loop import SimLoop
 BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(6), 293])  # in 293, a backup finds the history file missing
 def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
@@ -359,6 +360,34 @@ async def test_backups_that_keep_failing_degrade_the_cluster_until_one_succeeds(
     assert (await it.ask()).protection.last_backup.error
     storage._planned.clear()
     await it.heals()
+
+
+@simulated
+async def test_a_backup_that_failed_for_long_is_retried_as_soon_as_an_outage_ends(it):
+    storage = await it.start(backup_every=60.0)
+    storage.fail("put", "snapshots/*", times=1000)
+    await asyncio.sleep(300)  # the next attempt is minutes away now
+    storage.is_down = True
+    await it.ask()
+    storage._planned.clear()
+    storage.is_down = False
+    await asyncio.sleep(15)
+    assert (await it.ask()).verdict == "SAFE"
+
+
+@simulated
+async def test_a_node_that_stops_before_its_backend_has_loaded_uploads_its_log(it, monkeypatch):
+    await it.start()
+    [host] = it.world.hosts
+    await host.stop()
+    monkeypatch.setattr(Protection, "_warm_up", lambda self: asyncio.sleep(3600))
+    await host.boot()
+    while it.world.leader() is None:
+        await asyncio.sleep(0.01)
+    acknowledged = len(it.world.acknowledged)
+    await it.world.write()
+    await host.stop()
+    assert len(it.world.acknowledged) > acknowledged and it.is_uploaded()
 
 
 @simulated

@@ -174,12 +174,10 @@ class Scenario:
             return
         if "If they stay missing" in remedy and not self.needs_operator:
             return  # the cluster must then become SAFE by itself
-        if "--init" in remedy and self.needs_operator and not status.protection.broken:
-            return  # already followed: a failed backup keeps its error until the next attempt
         assert self.needs_operator, f"no fault justifies this remedy: {status.reason}"
         world.note("remedy", remedy)
         if "--init" in remedy:
-            assert world.capabilities.directories
+            assert world.capabilities.directories and status.protection.broken
             writer = SimpleNamespace(has_log_point=lambda point: None)
             guard.admit(
                 world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True
