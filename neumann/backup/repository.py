@@ -152,6 +152,8 @@ class RepositoryFiles:
     def find(self, wanted: str, listed: list[Backup] | None = None) -> Backup:
         """The backup with this id or name; `latest` is the newest complete one whose timeline is not retired.
         Raises NotFound if there is none."""
+        if not wanted:  # the name of every unnamed backup, and the value of an unset shell variable
+            raise BadInput("the id or name of the backup is empty", remedy="neumann-admin backup-list")
         found = self.backups() if listed is None else listed
         for backup in found:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and self._may_be_latest(backup)):

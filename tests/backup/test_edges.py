@@ -14,9 +14,9 @@ from neumann.backup.integrity import read_backup
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, BEGUN, CHECK
 from neumann.config import BackupConfig
-from neumann.errors import Corrupt
+from neumann.errors import BadInput, Corrupt
 from neumann.snapshot.segment_file import whole_frames
-from tests.backup.months import DAY, Months, in_memory
+from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.recovery.world import SECOND, T0, segment_files
 
 HOUR = 3600 * SECOND
@@ -155,3 +155,11 @@ def test_a_writer_that_has_dropped_the_archived_log_is_admitted(months):
     writer = SimpleNamespace(has_log_point=lambda point: None)
     guard.admit(months.repository(), months.cluster.manifest, writer, protect="", init=True)
     assert months.repository().backups()
+
+
+@pytest.mark.parametrize("action", [manage.pin, manage.unpin, lambda *given: manage.delete(*given, T0)])
+def test_an_empty_name_selects_no_backup(months, action):
+    before = files_in(months.path)
+    with pytest.raises(BadInput):
+        action(months.repository(), "")
+    assert files_in(months.path) == before and not months.repository().record_names("pin")
