@@ -252,7 +252,7 @@ class Attachment:
     def _crash(self) -> NeumannError:
         path = f"{local.run_directory(self._data_dir)}/{local.STDERR}"
         with open(path, errors="replace") as file:
-            last_line = file.read().strip().rpartition("\n")[2]
+            last_line = file.read().strip().rpartition("\n")[2] or "it left no message, so it was killed"
         return NeumannError(f"the node process died during its start: {last_line}", remedy=f"see {path}")
 
     def _refusal(self, error: OSError) -> NeumannError:

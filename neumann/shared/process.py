@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import faulthandler
 import logging
 import shlex
 import sys
@@ -32,7 +33,7 @@ from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
 from neumann.server.running import Running, running
 from neumann.shared.admin_socket import serve_admin_socket
-from neumann.shared.control import Applications
+from neumann.shared.control import LINGER_S, Applications
 from neumann.shared.options import config_of
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ _FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
 
 def main(control_fd: int, lock_fd: int) -> None:
     """Run the node that standard input describes."""
+    faulthandler.enable()  # standard error is the only trace of a crash
     uvloop.run(_main(control_fd, lock_fd, msgpack.unpackb(sys.stdin.buffer.read())))
 
 
@@ -58,6 +60,8 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     try:
         # A start can fail fast, and the error is for the application.
         await _unless_stopped(applications, applications.first_attached.wait())
+        if not applications.first_attached.is_set():
+            log.error("no application attached within %g s", LINGER_S)
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
         if not await _run(config, applications, heartbeat):
             if not restore_if_missing:
