@@ -22,7 +22,7 @@ from neumann.node.direct import DirectWrites, Response, read_now
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
 from neumann.query.statement import Params, QueryResult
-from neumann.replica.answers import end_all
+from neumann.replica.responses import end_all
 from neumann.runtime import real_env
 from neumann.store.table_reader import COLD, PeekResult
 

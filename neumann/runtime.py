@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 def real_env(tls: Tls | None = None) -> Env:
     """The Env of a node; call it on the running event loop. `tls`: how to dial other nodes."""
     from neumann.env.command import run_command
+    from neumann.env.io_thread import RealIoThread
     from neumann.env.jobs import RealJobs
-    from neumann.env.lane import RealLane
     from neumann.env.net import RealNet
 
     disk = RealDisk()
@@ -27,7 +27,7 @@ def real_env(tls: Tls | None = None) -> Env:
         disk=disk,
         net=RealNet(tls),
         jobs=RealJobs(),
-        lane=RealLane,
+        io_thread=RealIoThread,
         run_command=run_command,
         backends=Backends(disk),
     )

@@ -114,7 +114,7 @@ class ArchivedLog(Protocol):
         """Sealed segments whose entries are all committed, with last_index > after_index; oldest first."""
         ...
 
-    async def make_whole(self, path: str) -> bool:
+    async def verify_or_repair(self, path: str) -> bool:
         """Read every byte of a segment. False if it was damaged, and a peer's copy has replaced it. Corrupt
         if no copy can replace it now."""
         ...
@@ -348,12 +348,12 @@ class Archiver:
             return False
         oldest = waiting[0]
         try:
-            await self._log.make_whole(oldest.path)
+            await self._log.verify_or_repair(oldest.path)
             is_done = await self._push(oldest.path, oldest.name)
             # If the segment is whole now, it was whole while the command read it. If not, the command must
             # read it again.
             if is_done and self._log.settings().command:
-                is_done = await self._log.make_whole(oldest.path)
+                is_done = await self._log.verify_or_repair(oldest.path)
         except (NeumannError, OSError) as error:
             await self._failed("damaged", oldest.name, str(error))
             return True

@@ -42,7 +42,7 @@ from neumann.format import segment as segment_format
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.snapshot.segment_file import End, scan_segment, whole_frames
+from neumann.snapshot.segment_file import End, intact_frames, scan_segment
 
 
 class PushResult(NamedTuple):
@@ -143,7 +143,7 @@ def _examine(name: str, data: bytes, path: str) -> _File:
             raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
         return _File(path, name, data, history.cluster_id, timeline, history)
     if names.is_tail_name(name):
-        found = whole_frames(data, path)
+        found = intact_frames(data, path)
         header = found.header
         if found.bytes != len(data) or name != names.tail_name(
             header.timeline, header.first_index, found.last.index
@@ -153,10 +153,10 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     read = scan_segment(data, path, bodies=True)
     if read.end is End.OPEN:
         raise RefusedByState(
-            f"{read.damage}; its entries may not be committed", remedy="push only sealed segments"
+            f"{read.corruption}; its entries may not be committed", remedy="push only sealed segments"
         )
     if read.end is End.BROKEN:
-        raise Corrupt(read.damage, remedy="neumann-admin verify-checksums on that node")
+        raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
     if (read.header.timeline, read.header.first_index) != segment:
         raise Corrupt(f"{path}: is a segment of another name")
     return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
@@ -260,7 +260,7 @@ def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
                 remedy="give each cluster a directory of its own",
             )
         if read.end is not End.SEALED:
-            return RefusedByState(f"{what}; it is corrupt: {read.damage}", remedy=_MOVE_AWAY)
+            return RefusedByState(f"{what}; it is corrupt: {read.corruption}", remedy=_MOVE_AWAY)
     return RefusedByState(
         f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are intact: "
         "two logs of one timeline",

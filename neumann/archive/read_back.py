@@ -40,7 +40,7 @@ def read_back(
         raise WrongHistory(f"{path} is of cluster {found.header.cluster_id.hex()}, not of {cluster_id.hex()}")
     if found.end is not End.SEALED:
         raise Corrupt(
-            f"archive_command exited with 0, but {found.damage}",
+            f"archive_command exited with 0, but {found.corruption}",
             remedy="wal-push exits with 0 only when the file is complete and durable",
         )
     if all(known.name != point for known in found.points):

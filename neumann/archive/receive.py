@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from neumann.archive.push import push_bytes
 from neumann.backends.base import Backend
-from neumann.env.interfaces import Lane
+from neumann.env.interfaces import IoThread
 from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import history as history_format
 from neumann.format import names
@@ -36,7 +36,7 @@ from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
-from neumann.snapshot.segment_file import whole_frames
+from neumann.snapshot.segment_file import intact_frames
 
 READ_BYTES_MAX = 4 * 1024 * 1024
 _WAIT_S = 1.0
@@ -66,7 +66,7 @@ class LogDescription(NamedTuple):
     base: LogPoint
 
 
-class WholeSegment(NamedTuple):
+class CompleteSegment(NamedTuple):
     """A segment that was received up to `last`, and the parts that have it until it has its name."""
 
     last: LogPoint
@@ -89,29 +89,29 @@ class Closer:
     removed, and the two do not hinder each other.
     """
 
-    def __init__(self, target: Backend, lane: Lane, delay_s: float = 0.0) -> None:
+    def __init__(self, target: Backend, io_thread: IoThread, delay_s: float = 0.0) -> None:
         self._target = target
-        self._lane = lane
+        self._io_thread = io_thread
         self._delay_s = delay_s
-        self._closing: dict[asyncio.Task[None], WholeSegment] = {}
+        self._closing: dict[asyncio.Task[None], CompleteSegment] = {}
         self._error: Exception | None = None
 
     @property
-    def waiting(self) -> list[WholeSegment]:
+    def waiting(self) -> list[CompleteSegment]:
         """Those that are not closed yet, the oldest first."""
         return list(self._closing.values())
 
-    def close(self, segment: WholeSegment) -> None:
+    def close(self, segment: CompleteSegment) -> None:
         """Begin to close it."""
         task = asyncio.get_running_loop().create_task(self._close(segment))
         self._closing[task] = segment
         task.add_done_callback(self._closing.pop)
 
-    async def _close(self, segment: WholeSegment) -> None:
+    async def _close(self, segment: CompleteSegment) -> None:
         for is_last in (False, False, True):
             await asyncio.sleep(self._delay_s)
             try:
-                await self._lane.run(partial(segment.close, self._target))
+                await self._io_thread.run(partial(segment.close, self._target))
                 return
             except (NeumannError, OSError) as error:
                 if is_last or not isinstance(error, Unavailable):
@@ -168,15 +168,15 @@ class Parts:
         closing = [one for one in waiting if one.last.index > self.last.index]
         if closing:
             self.last = closing[-1].last
-        has_end, is_whole = bool(segments or closing), True
+        has_end, is_intact = bool(segments or closing), True
         kept = {part for one in closing for part in one.parts}
         for first, name in sorted(parts):
             if name in kept:
                 continue
-            if (has_end and first <= self.last.index) or not is_whole:
+            if (has_end and first <= self.last.index) or not is_intact:
                 self._target.remove(name)
             elif not (has_end or self._parts) or first == self.last.index + 1:
-                is_whole = self._take_up(name)
+                is_intact = self._take_up(name)
         if self.last.index < base.index:
             raise ArchiveGap(
                 f"{self._target.location} ends at index {self.last.index}, and the log of the cluster "
@@ -217,7 +217,7 @@ class Parts:
 
     def _finish(self) -> None:
         """The segment is whole."""
-        whole = WholeSegment(self.last, self.name, bytes(self._held), tuple(self._parts))
+        whole = CompleteSegment(self.last, self.name, bytes(self._held), tuple(self._parts))
         if self._closer is not None:
             self._closer.close(whole)
         else:
@@ -229,7 +229,7 @@ class Parts:
     def _end_of(self, name: str) -> LogPoint:
         held = self._target.read(name)
         assert held is not None, f"{name} was listed"
-        return whole_frames(held.data, f"{self._target.location}/{name}").last
+        return intact_frames(held.data, f"{self._target.location}/{name}").last
 
     def _take_up(self, name: str) -> bool:
         """Continue a part: keep its whole frames, and ask for the rest again. What is kept is written again,
@@ -237,7 +237,7 @@ class Parts:
         it has lost its end."""
         held = self._target.read(name)
         try:
-            found = whole_frames(held.data if held else b"", f"{self._target.location}/{name}")
+            found = intact_frames(held.data if held else b"", f"{self._target.location}/{name}")
         except (Corrupt, FormatTooNew):
             self._target.remove(name)
             return False

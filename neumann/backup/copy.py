@@ -29,7 +29,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.snapshot.publish import table_path
-from neumann.snapshot.segment_file import whole_frames
+from neumann.snapshot.segment_file import intact_frames
 
 
 class CopyResult(NamedTuple):
@@ -162,7 +162,7 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data
     path = f"{names.WAL}/{name}"
     if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
         return None
-    data = data[: whole_frames(data, f"{source.location}/{path}").bytes]
+    data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
     old = target.read(path) or b""
     if old.startswith(data):
         return None
@@ -191,7 +191,7 @@ def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied
             continue
         path = f"{names.WAL}/{names.segment_name(*before[-1])}"
         if path not in ends:
-            ends[path] = whole_frames(target.read(path) or b"", f"{target.location}/{path}").last.index
+            ends[path] = intact_frames(target.read(path) or b"", f"{target.location}/{path}").last.index
         if part[1] <= ends[path]:
             target.remove(f"{names.WAL}/{name}")
 

@@ -79,7 +79,7 @@ def _restore(
             timeline=timeline,
             to=root,
             as_new_cluster=True,
-            place_alone=True,
+            repository_alone=True,
             without=without,
         )
         return carry_out(env, prepare(env, request, repository)).restored

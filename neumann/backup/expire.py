@@ -22,7 +22,7 @@ from neumann.backup.extent import forget_log
 from neumann.backup.inventory import Inventory
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import DAY_NS, Keep, Plan
-from neumann.backup.repository import BEGUN, CONDEMNED, PIN, RepositoryFiles
+from neumann.backup.repository import BEGUN, MARKED, PIN, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
@@ -91,7 +91,7 @@ def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: i
     due: set[str] = set()
     marked: set[str] = set()
     old = []
-    for name, record in repository.records(CONDEMNED).good.items():
+    for name, record in repository.records(MARKED).good.items():
         age_ns = now_ns - record["condemned_ns"]
         if age_ns >= 0:  # if the clock was set back, the hour starts again
             marked |= set(record["files"])
@@ -113,7 +113,7 @@ def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt:
     """Mark files for deletion, so that no new backup reuses them. Table files that are `corrupt` stay marked
     until they are deleted or replaced."""
     record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": paths, "corrupt": corrupt}
-    repository.write_record(CONDEMNED, f"{repository.token.hex()}-{now_ns}", record)
+    repository.write_record(MARKED, f"{repository.token.hex()}-{now_ns}", record)
 
 
 def _carry_out(
@@ -151,7 +151,7 @@ def _carry_out(
                 progress(done, len(going))
         remove_checks(repository, {backups[path].id for path in going if path in backups})
     for name in prepared.old_records:
-        repository.remove_record(CONDEMNED, name)
+        repository.remove_record(MARKED, name)
     return going
 
 

@@ -65,7 +65,7 @@ def check_backups(repository: RepositoryFiles) -> Backups:
             )
         else:
             remedy = "copy it again, or delete its directory if it is not a backup"
-            what = f"{backup.path}: {backup.damage}"
+            what = f"{backup.path}: {backup.corruption}"
             result.problems.append(Corrupt(what, remedy=remedy, detail={"path": backup.path}))
     return result
 
@@ -151,7 +151,7 @@ def _distinct_tables(
 def read_backup(repository: RepositoryFiles, backup: Backup) -> ContentSummary:
     """Read every row of a backup. Corrupt if a byte has changed, or if the cluster counted other rows."""
     if backup.manifest is None or not backup.is_complete:
-        raise Corrupt(f"{backup.published.path}: {backup.published.damage}")
+        raise Corrupt(f"{backup.published.path}: {backup.published.corruption}")
     found = read_content(repository.files, backup.published.path, backup.manifest)
     if backup.rows is not None:
         counted = ContentSummary(backup.rows, backup.content_digest)

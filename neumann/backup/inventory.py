@@ -13,7 +13,7 @@ from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log
 from neumann.backup.losses import read_losses
 from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
-from neumann.backup.repository import BACKUP, BEGUN, CONDEMNED, PIN, Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -68,7 +68,7 @@ def take(
         for backup in backups
         if backup.manifest is not None and (error := contradiction(catalog, backup.manifest)) is not None
     }
-    corrupt = [error for kind in (BEGUN, CONDEMNED) for error in repository.records(kind).corrupt.values()]
+    corrupt = [error for kind in (BEGUN, MARKED) for error in repository.records(kind).corrupt.values()]
     # A cluster whose timeline is retired must not expire the backups of the one that owns the repository.
     retired = f"the running timeline {running} is retired" if running in map(str, catalog.retired) else ""
     return Inventory(
@@ -115,7 +115,7 @@ def state_ns(backup: Backup) -> int:
 def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineFact]:
     """All timelines, the highest one last."""
     found = {}
-    for line in timelines.lines_in(catalog):
+    for line in timelines.lineages_in(catalog):
         newest, timeline = line.history.records[-1], line.timeline
         times = [
             state_ns(b) for b in backups if b.manifest is not None and b.manifest.history == line.history

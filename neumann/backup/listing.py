@@ -32,7 +32,7 @@ from neumann.errors import NeumannError
 from neumann.format.times import time_text
 from neumann.recovery.catalog import restore_points
 from neumann.recovery.path import Survey, Window
-from neumann.recovery.summary import survey_facts, timeline_state
+from neumann.recovery.summary import survey_json, timeline_state
 from neumann.recovery.targets import parse_time
 from neumann.snapshot.segment_file import RestorePoint
 
@@ -148,7 +148,7 @@ def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
             backup.published.bytes,
             backup.rows,
             backup.is_complete,
-            backup.published.damage or foreign or (failed if fact.failed else ""),
+            backup.published.corruption or foreign or (failed if fact.failed else ""),
             check.ended_ns if check is not None and fact.verified else None,
             Pin(backup.id, until_ns if until_ns < FOREVER_NS else None) if until_ns else None,
             plan.stays.get(fact.name, ""),
@@ -181,7 +181,7 @@ def listing_json(
     listing = list_repository(repository, keep, now_ns, report)
     return {
         "repo": listing.location,
-        **survey_facts(report.log, listing.problems + listing.known_losses),
+        **survey_json(report.log, listing.problems + listing.known_losses),
         "backups": [_backup_json(backup) for backup in listing.backups],
         "checks": [_check_json(check) for check in listing.checks[:_CHECKS_SHOWN]],
         "drills": [_check_json(check) for check in listing.checks if check.kind != READ and not check.error],

@@ -54,9 +54,9 @@ from neumann.snapshot.publish import ASKED, Published, list_published
 
 RECORDS = "records"
 BACKUP, PIN, CHECK, COPY, CLUSTER = "backup", "pin", "check", "copy", "cluster"
-BEGUN, CONDEMNED = "begun", "condemned"
+BEGUN, MARKED = "begun", "condemned"
 LOG = "log"
-KINDS = (BACKUP, BEGUN, CHECK, CLUSTER, CONDEMNED, COPY, LOG, PIN)
+KINDS = (BACKUP, BEGUN, CHECK, CLUSTER, MARKED, COPY, LOG, PIN)
 """The kinds of records."""
 
 _SUFFIX = ".json"
@@ -89,7 +89,7 @@ class Backup(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the manifest is readable and every table is there; else `published.damage` says why."""
+        """Whether the manifest is readable and every table is there; else `published.corruption` says why."""
         return self.published.complete
 
     @property
@@ -211,7 +211,7 @@ class RepositoryFiles:
 
     def marked(self) -> Marked:
         """What the `condemned` records name."""
-        good, corrupt = self.records(CONDEMNED)
+        good, corrupt = self.records(MARKED)
         return Marked(frozenset(path for record in good.values() for path in record["files"]), not corrupt)
 
     def read_record(self, kind: str, name: str) -> dict[str, Any]:

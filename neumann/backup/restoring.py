@@ -15,7 +15,7 @@ from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
 from neumann.recovery.catalog import restore_points
 from neumann.recovery.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
-from neumann.recovery.plan import Plan, Request, check_place, plan_restore
+from neumann.recovery.plan import Plan, Request, check_repository_alone, plan_restore
 from neumann.recovery.targets import Target, TargetKind
 
 
@@ -42,7 +42,7 @@ def prepare(
         if request.target != asked and plan.path.rejected:  # the log has other rows at that backup's index
             raise plan.path.rejected[0]
         if dry_run:
-            check_place(env, plan)
+            check_repository_alone(env, plan)
         if request.target.kind is TargetKind.LATEST and not request.timeline:
             if cluster.refusal is not None:
                 raise cluster.refusal
@@ -57,7 +57,9 @@ def prepare(
 def backup_target(backup: Backup) -> tuple[Target, str]:
     """The recovery target and the timeline of the state that a backup holds."""
     if backup.manifest is None:
-        raise Corrupt(f"{backup.published.path}: {backup.published.damage}", remedy="restore another backup")
+        raise Corrupt(
+            f"{backup.published.path}: {backup.published.corruption}", remedy="restore another backup"
+        )
     target = Target(TargetKind.INDEX, f"backup {backup.id}", index=backup.manifest.point.index)
     return target, str(backup.manifest.history.timeline)
 

@@ -48,7 +48,7 @@ _REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a co
 _KINDS = ("state", "log", "manifests", "tables", "snapshots")
 
 
-class Damage(NamedTuple):
+class Corruption(NamedTuple):
     """One corrupt file or directory. `offset` and `first_index` locate the corruption, if known."""
 
     path: str
@@ -80,7 +80,7 @@ class Report:
 
     data_dir: str
     scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _KINDS})
-    damage: list[Damage] = field(default_factory=list)
+    corruption: list[Corruption] = field(default_factory=list)
     not_read: list[str] = field(default_factory=list)
     state: State | None = None
 
@@ -94,14 +94,14 @@ def verify_directory(
     if not (disk.exists(paths.raft) or disk.exists(paths.store)):
         raise NotFound(f"{root} is not a data directory", remedy="pass the node's directory as --data-dir")
     report = _read_all(disk, paths, progress)
-    if suspects := {damage.path for damage in report.damage}:
+    if suspects := {corruption.path for corruption in report.corruption}:
         report = _read_all(disk, paths, progress)
-        report.damage = [damage for damage in report.damage if damage.path in suspects]
-    if content and not report.damage:
+        report.corruption = [corruption for corruption in report.corruption if corruption.path in suspects]
+    if content and not report.corruption:
         try:
             report.state = state_in(disk, paths)
         except Corrupt as error:
-            report.damage.append(Damage(paths.store, error.message, error.remedy))
+            report.corruption.append(Corruption(paths.store, error.message, error.remedy))
     return report
 
 
@@ -125,8 +125,8 @@ class _Pass:
         except (Corrupt, FormatTooNew) as error:
             details = (error.detail.get(name) for name in ("offset", "first_index"))
             offset, first_index = (value if isinstance(value, int) else None for value in details)
-            self.report.damage.append(
-                Damage(path, error.message, error.remedy or remedy, offset, first_index)
+            self.report.corruption.append(
+                Corruption(path, error.message, error.remedy or remedy, offset, first_index)
             )
         finally:
             if self.progress is not None:
@@ -214,7 +214,7 @@ def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
                 )
     if mark is not None and max((end.index for end in ends.values()), default=0) < mark.index:
         what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
-        report.damage.append(Damage(paths.wal, what, _REMEDY_MEMBER, None, mark.index))
+        report.corruption.append(Corruption(paths.wal, what, _REMEDY_MEMBER, None, mark.index))
 
 
 def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[LogPoint, LogPoint, int]:
@@ -271,10 +271,10 @@ def _verify_published(run: _Pass) -> None:
     read = {_stat(disk, f"{paths.store}/{name}")[1] for name in disk.list(paths.store)}
     for published in list_published(disk, paths.snapshots):
         if not published.complete and disk.exists(published.path):
-            what = f"{published.path}: {published.damage}"
+            what = f"{published.path}: {published.corruption}"
             is_unread = published.manifest is None
             path = f"{published.path}/{names.MANIFEST}" if is_unread else published.path
-            report.damage.append(Damage(path, what, _REMEDY_PUBLISHED))
+            report.corruption.append(Corruption(path, what, _REMEDY_PUBLISHED))
             continue
         report.scopes["snapshots"].add(published.bytes)
         for name in disk.list(published.path):

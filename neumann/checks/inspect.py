@@ -37,7 +37,7 @@ Fields = dict[str, object]
 
 class Inspection(NamedTuple):
     """`fields` describe the whole file. `items` are its frames, entries or rows. Corruption is reported as an
-    item with the key `damage`."""
+    item with the key `corruption`."""
 
     kind: str
     fields: Fields

@@ -38,7 +38,7 @@ from neumann.recovery.coverage import Archived, recoverable
 from neumann.recovery.log_check import exit_code_of
 from neumann.recovery.path import Survey
 from neumann.recovery.search import Query, search
-from neumann.recovery.summary import survey_facts, window_facts
+from neumann.recovery.summary import survey_json, window_json
 from neumann.recovery.targets import parse_time
 
 # --- reading an archive --------------------------------------------------------------------------
@@ -49,7 +49,7 @@ from neumann.recovery.targets import parse_time
 def wal_list(call: Call, archive: ArchiveOptions) -> None:
     """Show what an archive covers: restorable windows, restore points and gaps. Reads only headers."""
     with _checked(call, archive, Scope(log="headers", cluster=True, may_be_empty=True)) as (report, log):
-        body = survey_facts(log, report.problems)
+        body = survey_json(log, report.problems)
     lines = _survey_lines(log, body) or ["the archive is empty"]
     call.show(body, lambda: "\n".join([*lines, *_problem_lines(body)]))
 
@@ -68,7 +68,7 @@ def wal_verify(call: Call, archive: ArchiveOptions, since: str | None) -> None:
     cluster has archived, and 6 if it holds different rows or belongs to another cluster.
     """
     with _checked(call, archive, LOG._replace(since_ns=parse_time(since) if since else 0)) as (report, log):
-        body = {**survey_facts(log, report.problems), "checked_files": log.check.files_read}
+        body = {**survey_json(log, report.problems), "checked_files": log.check.files_read}
         read = f"{log.check.files_read} of {len(log.catalog.files)} files read completely"
     finish(call, report, body, [*_survey_lines(log, body), read])
 
@@ -120,7 +120,7 @@ def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
     text += [
         f"clock skew   {one['first_time']} .. {one['last_time'] or 'now'}: unreliable timestamps. For "
         f"entries {one['first_index']} .. {one['last_index']}, choose by --until-index"
-        for one in body["wrong_times"]
+        for one in body["clock_errors"]
     ]
     text += [
         f"part         {tail['first_index']:,} .. {tail['last_index']:,} as received, {tail['path']}"
@@ -250,7 +250,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     body = {
         **reply,
         "read_back": found._asdict() if found else None,
-        "recoverable": window_facts(window) if window else None,
+        "recoverable": window_json(window) if window else None,
     }
     call.show(body, lambda: _check_text(body))
 

@@ -210,7 +210,7 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
             yield files, None
 
 
-def ask_cluster(call: Call) -> ClusterView:
+def query_cluster(call: Call) -> ClusterView:
     """What the configured node knows about its archive: from its status, or else from its data directory."""
     from neumann.recovery.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
 
@@ -230,7 +230,7 @@ def ask_cluster(call: Call) -> ClusterView:
 
 def running_timeline(call: Call) -> str:
     """The timeline of the running cluster, or "". Warns if a node is there and refuses the request."""
-    cluster = ask_cluster(call)
+    cluster = query_cluster(call)
     if cluster.refusal is not None:
         call.note(f"the timeline of the running cluster is unknown: {cluster.refusal}")
     return cluster.timeline

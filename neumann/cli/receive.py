@@ -13,7 +13,7 @@ from neumann.backends.base import Backend
 from neumann.cli import output
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.directories import open_backends, resolve_location
-from neumann.env.lane import RealLane
+from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet
 from neumann.errors import Unavailable
 
@@ -71,7 +71,7 @@ async def _receive(call: Call, addresses: list[str], target: Backend, interval_s
 
     try:
         with contextlib.suppress(asyncio.CancelledError):
-            closer = Closer(target, RealLane("close"), 0.0 if once else _CLOSE_DELAY_S)
+            closer = Closer(target, RealIoThread("close"), 0.0 if once else _CLOSE_DELAY_S)
             await receive(net.call, addresses, target, update, closer=closer, once=once)
     finally:
         await net.close()

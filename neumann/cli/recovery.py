@@ -31,7 +31,7 @@ from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.formation import remedy_elsewhere
 from neumann.node.judgment import after_beginning
-from neumann.node.rejoin import ask_for_stopped
+from neumann.node.rejoin import request_consent_offline
 from neumann.recovery import init_cluster as engine
 from neumann.recovery import swap
 from neumann.runtime import real_env
@@ -151,7 +151,7 @@ def _is_running(paths: Paths) -> bool:
 async def _may_rejoin(place: LocalNode) -> None:
     env = real_env(tls_of(place.config.security))
     try:
-        await ask_for_stopped(env, _config(place))
+        await request_consent_offline(env, _config(place))
     finally:
         await env.net.close()
         await env.jobs.close()

@@ -15,7 +15,6 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import (
     archive_options,
-    ask_cluster,
     changing,
     configured_repo,
     find_node,
@@ -23,6 +22,7 @@ from neumann.cli.directories import (
     local,
     node_options,
     open_archive,
+    query_cluster,
     resolve_location,
     target_options,
 )
@@ -35,7 +35,7 @@ from neumann.node.judgment import after_beginning
 from neumann.recovery.coverage import NO_CLUSTER, other_rows
 from neumann.recovery.entries import EntrySummary, entries_around
 from neumann.recovery.plan import Plan, Request
-from neumann.recovery.restore import PeerReplies, RestoreReport, ask_peers, carry_out
+from neumann.recovery.restore import PeerReplies, RestoreReport, carry_out, query_peers
 from neumann.runtime import file_env
 
 
@@ -97,7 +97,7 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
     give_to_owner(request.root)
     done = _report_facts(report)
     call.show({"dry_run": False, "plan": facts, "restored": done}, lambda: _report_text(report, request))
-    if request.is_proof and not report.already:
+    if request.is_restore_test and not report.already:
         _compare_rows(call, facts, report.restored)
 
 
@@ -135,12 +135,12 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
 def _run(
     call: Call, env: Env, repository: RepositoryFiles | None, request: Request, dry_run: bool, yes: bool
 ) -> tuple[dict[str, Any], RestoreReport | None]:
-    cluster = ask_cluster(call) if dry_run or request.is_proof else NO_CLUSTER
+    cluster = query_cluster(call) if dry_run or request.is_restore_test else NO_CLUSTER
     plan = prepare(env, request, repository, cluster=cluster, dry_run=dry_run)
     is_asked = bool(plan.set_aside_bytes) and sys.stdin.isatty() and not yes
     if dry_run or is_asked:
         plan.prefetcher.close()
-    facts = plan_facts(plan)
+    facts = plan_json(plan)
     if dry_run:
         return facts, None
     for line in plan_lines(facts):
@@ -184,7 +184,7 @@ def _carry_out(env: Env, plan: Plan, call: Call) -> RestoreReport:
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
-            if not plan.request.peers or plan.request.is_proof:
+            if not plan.request.peers or plan.request.is_restore_test:
                 return carry_out(env, plan, progress)
             import asyncio
 
@@ -198,12 +198,12 @@ async def _ask_peers(plan: Plan, call: Call) -> PeerReplies:
 
     net = RealNet(call.tls)
     try:
-        return await ask_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
+        return await query_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
     finally:
         await net.close()
 
 
-def plan_facts(plan: Plan) -> dict[str, Any]:
+def plan_json(plan: Plan) -> dict[str, Any]:
     """The plan as values for JSON. Times are in ISO 8601 with milliseconds, and in nanoseconds."""
     request, catalog, path = plan.request, plan.catalog, plan.path
     manifest, cut = path.snapshot.manifest, path.cut

@@ -93,7 +93,7 @@ def _check_repo(call: Call, report: Status) -> None:
 def _read_repo(call: Call, report: Status) -> dict[str, Any]:
     from neumann.cli.directories import ArchiveOptions, find_source, open_backends
     from neumann.recovery.coverage import archived_in, recoverable
-    from neumann.recovery.summary import window_facts
+    from neumann.recovery.summary import window_json
 
     try:
         with open_backends() as files:
@@ -102,7 +102,7 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
         return {"error": f"cannot read the repository: {error}", "remedy": "run neumann-admin archive-check"}
     except NeumannError as error:
         return {"is_good": False, "error": error.message, "remedy": error.remedy or "run wal-verify"}
-    return {"is_good": True, "windows": [window_facts(window) for window in found]}
+    return {"is_good": True, "windows": [window_json(window) for window in found]}
 
 
 def _rows(report: Status) -> Iterator[tuple[str, str]]:

@@ -219,7 +219,7 @@ class Client(Store):
                     link = await contact.link()
                 async with asyncio.timeout_at(min(deadline, loop.time() + _ATTEMPT_S)):
                     index, outcome = await link.call("write", (raw,))
-                    contact.answered_s = loop.time()
+                    contact.responded_s = loop.time()
                     return (index, outcome), is_open
             except TimeoutError:
                 is_open = is_open or link is not None
@@ -258,7 +258,7 @@ class Client(Store):
             answer = await self._ask(
                 contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
             )
-            contact.answered_s = contact.loop.time()
+            contact.responded_s = contact.loop.time()
             return answer
 
     async def _ask(

@@ -47,7 +47,7 @@ class Cluster:
 
 
 class Contact:
-    """`answered_s` is the time of the last response, or of the first request. `turns` limits the requests in
+    """`responded_s` is the time of the last response, or of the first request. `turns` limits the requests in
     flight, so that further ones queue in the client instead of being rejected by the server.
     """
 
@@ -55,7 +55,7 @@ class Contact:
         self.loop = asyncio.get_running_loop()
         self.session: Session | None = None
         self.opening = asyncio.Lock()
-        self.answered_s = 0.0
+        self.responded_s = 0.0
         self.turns = asyncio.Semaphore(_TURNS)
         self._cluster = cluster
         self._dial_s = min(_DIAL_TIMEOUT_S, timeout_s / 4)
@@ -69,8 +69,8 @@ class Contact:
         """The deadline of a request that started at `begun_s`; Unavailable if it has passed. Time in the
         client's own queue does not count while the server responds to other requests."""
         now_s = self.loop.time()
-        self.answered_s = self.answered_s or now_s
-        deadline = max(begun_s, self.answered_s) + timeout_s
+        self.responded_s = self.responded_s or now_s
+        deadline = max(begun_s, self.responded_s) + timeout_s
         if deadline <= now_s:
             raise Unavailable(f"no response from the server within {timeout_s:g} s; nothing was sent")
         return deadline

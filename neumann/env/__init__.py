@@ -20,8 +20,8 @@ from neumann.env.interfaces import (
     File,
     Files,
     FileStat,
+    IoThread,
     Jobs,
-    Lane,
     Net,
     PeerHandler,
 )
@@ -36,8 +36,8 @@ __all__ = [
     "File",
     "FileStat",
     "Files",
+    "IoThread",
     "Jobs",
-    "Lane",
     "Net",
     "PeerHandler",
 ]

@@ -1,8 +1,8 @@
 """The interfaces of env/: all that a node may ask of the outside. There are a real and a simulated set.
 
-Rules: disk calls are synchronous and raise OSError; code that must not block runs them in a `Lane`. A lane
-runs its functions in order, one at a time, off the event loop, and calls back on the loop. The network is
-best effort: a message may be lost, duplicated, late or out of order, and a call may end without a known
+Rules: disk calls are synchronous and raise OSError; code that must not block runs them in a `IoThread`. A
+lane runs its functions in order, one at a time, off the event loop, and calls back on the loop. The network
+is best effort: a message may be lost, duplicated, late or out of order, and a call may end without a known
 outcome.
 """
 
@@ -192,7 +192,7 @@ class Disk(WritableFiles, Protocol):
         ...
 
 
-class Lane(Protocol):
+class IoThread(Protocol):
     """One worker that runs functions in order, off the event loop."""
 
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
@@ -270,14 +270,14 @@ class Net(Protocol):
 
 @dataclass(slots=True)
 class Env:
-    """The OS interfaces of one node. `lane(name)` creates an I/O thread."""
+    """The OS interfaces of one node. `io_thread(name)` creates an I/O thread."""
 
     clock: Clock
     entropy: Entropy
     disk: Disk
     net: Net
     jobs: Jobs
-    lane: Callable[[str], Lane]
+    io_thread: Callable[[str], IoThread]
     run_command: Callable[[str, str, float], Awaitable[CommandEnd]]
     """(shell command, working directory, time limit in seconds); a time-out kills the process group."""
     backends: Files

@@ -61,7 +61,7 @@ class Kind(IntEnum):
 _KINDS = {int(k): k for k in Kind}
 
 
-class FrameDamaged(Corrupt):
+class CorruptFrame(Corrupt):
     """Bytes that are no frame. `what` is "short", "header" or "body"; with "body" the header is good."""
 
     def __init__(self, what: str, message: str, header: FrameHeader | None = None) -> None:
@@ -131,13 +131,13 @@ def encode(
 
 
 def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
-    """Read and check the header at `offset`; FrameDamaged("short" or "header") if there is no good one."""
+    """Read and check the header at `offset`; CorruptFrame("short" or "header") if there is no good one."""
     if len(buffer) - offset < HEADER_BYTES:
-        raise FrameDamaged("short", f"frame header cut short at offset {offset}")
+        raise CorruptFrame("short", f"frame header cut short at offset {offset}")
     fields = _HEADER.unpack_from(buffer, offset)
     chain, body_crc, parent, body_bytes, count, kind, version, zero, first_index, term, time_ns = fields
     if chain != crc32c(bytes(buffer[offset + 4 : offset + HEADER_BYTES])):
-        raise FrameDamaged("header", f"frame header at offset {offset} fails its checksum")
+        raise CorruptFrame("header", f"frame header at offset {offset} fails its checksum")
     if (
         version != FRAME_VERSION
         or kind not in _KINDS
@@ -147,7 +147,7 @@ def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
         or not first_index
         or not term
     ):
-        raise FrameDamaged("header", f"frame header at offset {offset} has impossible fields")
+        raise CorruptFrame("header", f"frame header at offset {offset} has impossible fields")
     last_index = first_index + count - 1
     return make(
         FrameHeader,
@@ -156,15 +156,15 @@ def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
 
 
 def decode(buffer: bytes, offset: int = 0) -> Frame:
-    """Read and check the whole frame at `offset`. FrameDamaged if any bit of it is wrong."""
+    """Read and check the whole frame at `offset`. CorruptFrame if any bit of it is wrong."""
     header = decode_header(buffer, offset)
     frame_bytes = header.frame_bytes
     data = bytes(buffer[offset : offset + frame_bytes])
     if len(data) < frame_bytes:
-        raise FrameDamaged("short", f"frame body cut short at offset {offset}", header)
+        raise CorruptFrame("short", f"frame body cut short at offset {offset}", header)
     if crc32c(data[HEADER_BYTES:]) != header.body_crc:
         first, last = header.first_index, header.last_index
-        raise FrameDamaged("body", f"entries {first}..{last} at offset {offset} fail their checksum", header)
+        raise CorruptFrame("body", f"entries {first}..{last} at offset {offset} fail their checksum", header)
     return make(Frame, (header, data))
 
 

@@ -62,7 +62,7 @@ class Candidate(NamedTuple):
     storage_id: bytes
 
 
-NOBODY = Candidate("", b"")
+NO_CANDIDATE = Candidate("", b"")
 """The vote of a voter that has not voted."""
 
 

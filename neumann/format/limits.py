@@ -50,5 +50,5 @@ FEATURE_LEVEL = 3
 ENCRYPTION_LEVEL = 3
 """From this level on, every member can write to an encrypted repository."""
 
-LINES_END_LEVEL = 2
+FENCING_LEVEL = 2
 """The feature level from which on a line of history can end, and its gaps between terms are remembered."""

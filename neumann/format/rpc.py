@@ -63,7 +63,7 @@ pack_small: Callable[[object], bytes] = msgpack.Packer(use_bin_type=True).pack
 packing, and a shared one keeps the memory of its largest message."""
 
 
-def answer_with(call_id: int, packed_result: bytes) -> bytes:
+def response_with(call_id: int, packed_result: bytes) -> bytes:
     """The answer whose result is packed already."""
     return pack_small((ANSWER, call_id, None, None))[:-1] + packed_result
 

@@ -68,7 +68,7 @@ class Marker(NamedTuple):
         """How wrong the log time at its frame, which is `time_ns`, may be."""
         return max(self.spread_ns, abs(time_ns - self.clock_ns)) if self.clocks else 0
 
-    def time_is_wrong(self, time_ns: int) -> bool:
+    def time_is_unreliable(self, time_ns: int) -> bool:
         """Whether that is more than a true time may have."""
         return self.time_error_ns(time_ns) > TIME_ERROR_MAX_NS
 

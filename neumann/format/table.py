@@ -115,7 +115,7 @@ class Index(NamedTuple):
         count = -(-len(self.ends) // FILTER_BLOCKS)
         return count * _CRC_BYTES + self.row_ends[-1] * PRINT_BYTES
 
-    def filter_place(self, number: int) -> tuple[int, int]:
+    def filter_extent(self, number: int) -> tuple[int, int]:
         """(offset, bytes) of filter `number`."""
         before = self.rows_before(number * FILTER_BLOCKS)
         last = min((number + 1) * FILTER_BLOCKS, len(self.ends)) - 1

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Configuration, LogPoint
-from neumann.format.limits import LINES_END_LEVEL, TERM_GAPS_MAX
+from neumann.format.limits import FENCING_LEVEL, TERM_GAPS_MAX
 from neumann.format.manifest import Archiving, Compaction, Manifest, TableRef, TermGap
 from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, Resume, Special
 from neumann.machine.sessions import Sessions
@@ -22,7 +22,7 @@ class MachineState:
 
     `configuration_index` is the entry that set the configuration. A manifest does not keep that index; a
     state from a manifest has the manifest's own index instead. `term_gaps` are the newest gaps between two
-    terms, with the one that each Noop ends. So they tell when the cluster stood still (node/lines.py).
+    terms, with the one that each Noop ends. So they tell when the cluster stood still (node/fencing.py).
     """
 
     configuration: Configuration
@@ -93,7 +93,7 @@ def apply_special(state: MachineState, header: FrameHeader, special: Special | N
             state.archiving = state.archiving._replace(through=max(last, state.archiving.through))
         case Marker():
             state.feature_level = max(state.feature_level, special.feature_level)
-        case Noop() if state.feature_level >= LINES_END_LEVEL:  # each leader begins its term with one
+        case Noop() if state.feature_level >= FENCING_LEVEL:  # each leader begins its term with one
             gap = TermGap(state.time_ns, header.time_ns)
             state.term_gaps = (*state.term_gaps, gap)[-TERM_GAPS_MAX:]
         case Ended():

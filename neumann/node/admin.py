@@ -165,7 +165,7 @@ class Admin:
     async def read_snapshots(self, read: Callable[..., T], *arguments: object) -> T:
         """Run a function of node/published.py off the event loop."""
         host = self.host
-        result: T = await host.lane.run(partial(read, host.env.disk, host.paths.snapshots, *arguments))
+        result: T = await host.io_thread.run(partial(read, host.env.disk, host.paths.snapshots, *arguments))
         return result
 
 

@@ -58,7 +58,7 @@ class SnapshotCounts:
         if names.parse_snapshot(snapshot_id) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
-        if not await self._host.lane.run(lambda: self._host.env.disk.exists(directory)):
+        if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
             raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
         found = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
         node_id = self._host.running_replica().identity.node_id

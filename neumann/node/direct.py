@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from neumann.errors import NeumannError, OutcomeUnknown
-from neumann.replica.answers import Version
 from neumann.replica.replica import Replica
+from neumann.replica.responses import Version
 from neumann.store.store import COLD
 from neumann.store.table_reader import PeekResult
 

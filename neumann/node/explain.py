@@ -43,7 +43,7 @@ def _disk_text(on_disk: startup.DiskState) -> str:
     return ", ".join(part for part in parts if part) or "nothing"
 
 
-def _answer_text(answer: startup.Answer) -> str:
+def _answer_text(answer: startup.PeerReport) -> str:
     timeline = f" on timeline {answer.history.timeline}" if answer.history else ""
     leader = f", leader {answer.leader}" if answer.leader else ", no leader"
     return f"{'has a vote' if answer.vote else 'no vote'}{timeline}{leader}"

@@ -19,7 +19,7 @@ from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Timeline
 from neumann.format.names import Paths
 from neumann.node import startup
-from neumann.node.startup import Answer, Data, DiskState, GivenUp
+from neumann.node.startup import Data, DiskState, GivenUp, PeerReport
 from neumann.recovery import adopt, swap
 from neumann.recovery.replay import table_directories
 from neumann.replica.replica import Replica
@@ -28,7 +28,7 @@ from neumann.snapshot import install
 log = logging.getLogger(__name__)
 
 _ASK_TIMEOUT_S = 1.0
-_DAMAGED_THERE = (
+_CORRUPT_THERE = (
     "to repair it from another node: neumann-admin verify-checksums --admin URL, with the URL of {leader}; "
     "if no node has a good copy: docs/runbook.md, Restore to a point in time, with --until latest"
 )
@@ -44,7 +44,7 @@ class Formation:
         self._config = config
         self._paths = paths
         self._start_number = start_number
-        self._lane = env.lane("formation")
+        self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
 
     def renew(self) -> None:
@@ -60,19 +60,19 @@ class Formation:
 
     # --- asking and answering --------------------------------------------------------------------
 
-    async def ask(self, some: Mapping[str, str] | None = None) -> dict[str, Answer]:
+    async def ask(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
         """Ask all configured peers, or `some`. Only those that answer in time are in the result."""
         peers = self.peers if some is None else some
         answers = await asyncio.gather(*(self._ask_one(n, a) for n, a in sorted(peers.items())))
         return {node_id: answer for node_id, answer in zip(sorted(peers), answers, strict=True) if answer}
 
-    async def ask_who_is_up(self) -> dict[str, Answer]:
+    async def probe_after_wait(self) -> dict[str, PeerReport]:
         """As `ask`, after a wait. A leader counts a member as up for a second after its last message. After
         the wait, a member that was already silent at this call no longer counts in `spares`."""
         await asyncio.sleep(_LAST_HEARD_S)
         return await self.ask()
 
-    async def _ask_one(self, node_id: str, address: str) -> Answer | None:
+    async def _ask_one(self, node_id: str, address: str) -> PeerReport | None:
         try:
             said = await self._env.net.call(address, "who", [], _ASK_TIMEOUT_S)
             answer = _read_answer(said, self._config.node.id)
@@ -146,7 +146,7 @@ class Formation:
             self._config.store.block_bytes,
         )
 
-        await self._lane.run(
+        await self._io_thread.run(
             lambda: adopt.write_member(
                 env.disk,
                 self._paths,
@@ -163,7 +163,7 @@ class Formation:
         """Continue with the data in this directory, as a new timeline with this node as the only voter."""
         own = self._config.node
         voter = adopt.SoleVoter(own.id, own.advertise, self._config.wal.segment_bytes_max)
-        adopted = await self._lane.run(
+        adopted = await self._io_thread.run(
             lambda: adopt.adopt(
                 self._env,
                 self._paths,
@@ -175,7 +175,7 @@ class Formation:
 
     # --- joining ---------------------------------------------------------------------------------
 
-    async def join(self, on_disk: DiskState, leader: Answer) -> None:
+    async def join(self, on_disk: DiskState, leader: PeerReport) -> None:
         """Announce this node to the leader, fetch its newest snapshot and become a learner. After Unavailable
         the caller tries again."""
         assert leader.history is not None and leader.leader_address
@@ -183,12 +183,12 @@ class Formation:
         reuse: list[str] = []
         lies_here = on_disk.data is not None or on_disk.unreadable
         if lies_here or on_disk.given_up is not None:
-            reuse = await self._lane.run(lambda: self._tables_aside(on_disk))
+            reuse = await self._io_thread.run(lambda: self._tables_aside(on_disk))
         fetched = await self._fetch(leader, reuse)
-        await self._lane.run(lambda: self._settle(fetched, term))
+        await self._io_thread.run(lambda: self._settle(fetched, term))
         log.info("joined %s as a learner after index %d", leader.leader, fetched.manifest.point.index)
 
-    async def _announce(self, leader: Answer) -> int:
+    async def _announce(self, leader: PeerReport) -> int:
         """Get into the leader's configuration, and return the leader's term."""
         own = self._config.node
         asked: list[object] = [own.id, self._storage_id, own.advertise]
@@ -204,7 +204,7 @@ class Formation:
                 raise Unavailable(f"{leader.leader} refuses to add this node: {text}", remedy=remedy)
         raise Unavailable(f"{leader.leader} sent an invalid response to announce")
 
-    async def _fetch(self, leader: Answer, reuse: Sequence[str]) -> install.FetchedSnapshot:
+    async def _fetch(self, leader: PeerReport, reuse: Sequence[str]) -> install.FetchedSnapshot:
         """Fetch the leader's newest snapshot. Unavailable, so that the caller tries again, if the leader has
         pruned it meanwhile or can't read it, or if the disk is full here."""
         try:
@@ -213,7 +213,7 @@ class Formation:
                 leader.leader_address,
                 None,
                 self._env.disk,
-                self._lane,
+                self._io_thread,
                 self._paths,
                 reuse=reuse,
             )
@@ -221,7 +221,7 @@ class Formation:
             raise
         except (NeumannError, OSError) as error:
             text = f"the snapshot of {leader.leader} could not be fetched: {error}"
-            remedy = _DAMAGED_THERE.format(leader=leader.leader) if isinstance(error, Corrupt) else ""
+            remedy = _CORRUPT_THERE.format(leader=leader.leader) if isinstance(error, Corrupt) else ""
             raise Unavailable(text, remedy=remedy) from error
         if fetched.manifest.history != leader.history:
             raise Unavailable(f"{leader.leader} gave a snapshot of another history than its own")
@@ -244,7 +244,7 @@ class Formation:
 
     def close(self) -> None:
         """End the lane."""
-        self._lane.close()
+        self._io_thread.close()
 
 
 async def remedy_elsewhere(env: Env, config: Config) -> str:
@@ -256,10 +256,10 @@ async def remedy_elsewhere(env: Env, config: Config) -> str:
         formation.close()
 
 
-def _read_answer(said: Mapping[str, Any], own_id: str) -> Answer:
+def _read_answer(said: Mapping[str, Any], own_id: str) -> PeerReport:
     data = said["data"]
     members_index, members = said["members"] or (0, ())
-    return Answer(
+    return PeerReport(
         node_id=str(said["node_id"]),
         start_number=int(said["start"]),
         vote=bool(said["vote"]),

@@ -15,8 +15,8 @@ from typing import Any
 from neumann.env.settled import settled
 from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node.host import Host
-from neumann.replica.answers import FutureSink, Sink
 from neumann.replica.replica import Replica
+from neumann.replica.responses import FutureSink, Sink
 
 FORWARDED_WRITE = "leader.write"
 REQUEST_TIMEOUT_S = 10.0
@@ -54,7 +54,7 @@ class LeaderCalls:
         refused: NeumannError | None = None
         while True:
             replica = self._host.running_replica()
-            if (ended := replica.line_error()) is not None:
+            if (ended := replica.timeline_error()) is not None:
                 raise ended
             if replica.leads:
                 try:

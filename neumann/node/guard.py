@@ -1,6 +1,6 @@
 """Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
 
-node/lines.py has the rule. A leader asks at its first leadership, before it serves, and then once a second.
+node/fencing.py has the rule. A leader asks at its first leadership, before it serves, and then once a second.
 It asks the configured peers that are not members, or are silent: such a peer may belong to another timeline.
 Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
 """
@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 from neumann.errors import NeumannError
 from neumann.format.history import decode, encode
 from neumann.format.special import Ended
-from neumann.node import judgment, lines
+from neumann.node import fencing, judgment
+from neumann.node.fencing import Meeting, PeerTimeline
 from neumann.node.formation import Formation
-from neumann.node.lines import Meeting, PeerTimeline
-from neumann.node.startup import Answer
+from neumann.node.startup import PeerReport
 from neumann.replica.replica import Replica
 
 log = logging.getLogger(__name__)
@@ -28,39 +28,39 @@ _LOOK_AGAIN_S = 0.01
 _TELL_TIMEOUT_S = 1.0
 
 
-class LineGuard:
+class TimelineGuard:
     """One node's view of the lines beside its own.
 
     serves       False until the peers have answered, and while a lower line has not judged
-    has_judged   a leader has asked them since this node's start
+    has_evaluated   a leader has asked them since this node's start
     is_ending    this line is about to end, so other lines shall not end for it
     """
 
     def __init__(self, formation: Formation) -> None:
         self.serves = not formation.peers
-        self.is_ending = self.has_judged = False
+        self.is_ending = self.has_evaluated = False
         self._is_asking = False
         self._formation = formation
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
-        self._callers: dict[str, Answer] = {}
+        self._callers: dict[str, PeerReport] = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
         """(why this line does not serve, what to do), or empty texts if no other line is the reason."""
         if not self._beside:
             return "", ""
-        other, own = self._beside[0], lines.describe(replica.manifest.history)
+        other, own = self._beside[0], fencing.describe(replica.manifest.history)
         lost = judgment.only_here(replica.manifest.history, replica.raft.last.index, other.history)
-        both = f"{other.node_id} serves {lines.describe(other.history)}, and this node is of {own}"
+        both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
         if replica.raft.leader:
-            return f"{both}; one of them ends within {lines.LIMIT_ROUNDS} s", "wait"
+            return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
         return f"{both}, which has no leader", judgment.rejoin(replica.identity.node_id, lost)
 
-    def look(self, replica: Replica, answers: Mapping[str, Answer]) -> None:
+    def look(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
         """Remember the lines that others lead."""
-        self._beside = lines.lines_beside(replica.manifest.history, answers)
+        self._beside = fencing.other_timelines(replica.manifest.history, answers)
 
-    async def ask(self, replica: Replica) -> dict[str, Answer]:
+    async def ask(self, replica: Replica) -> dict[str, PeerReport]:
         """One round of a leader's questions, and what follows from the answers, which are returned."""
         if self._is_asking:
             return {}
@@ -79,32 +79,32 @@ class LineGuard:
         finally:
             self._is_asking = False
 
-    async def _judge(self, replica: Replica, answers: Mapping[str, Answer]) -> None:
+    async def _judge(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
         own, state = replica.manifest.history, replica.state
         winner: PeerTimeline | None = None
         if state.ended is None:
-            self._meeting = lines.meet(own, answers, self._meeting)
-            winner = lines.winner(own, state.term_gaps, self._beside)
+            self._meeting = fencing.meet(own, answers, self._meeting)
+            winner = fencing.winner(own, state.term_gaps, self._beside)
             if winner is not None:
                 why = (
-                    f"{winner.node_id} serves {lines.describe(winner.history)}, while this timeline was "
+                    f"{winner.node_id} serves {fencing.describe(winner.history)}, while this timeline was "
                     "inactive"
                 )
                 await self._end(replica, winner, why)
             elif self._meeting is not None and self._meeting.is_over:
                 lower = self._meeting.lower
                 why = (
-                    f"{lower.node_id} serves {lines.describe(lower.history)}, and was active when this "
+                    f"{lower.node_id} serves {fencing.describe(lower.history)}, and was active when this "
                     "timeline was created"
                 )
                 await self._end(replica, lower, why)
         self.is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
         served, self.serves = self.serves, state.ended is not None or (self._meeting or winner) is None
-        self.has_judged = True
+        self.has_evaluated = True
         if self.serves != served:
             replica.changed()
         if state.ended is None and winner is None:
-            await self._tell_higher_lines(replica, lines.led_beside(own, answers))
+            await self._tell_higher_lines(replica, fencing.led_beside(own, answers))
 
     async def _tell_higher_lines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
         """Say that this line keeps running. Their nodes may not be able to ask. A line that is about to end
@@ -115,7 +115,7 @@ class LineGuard:
             if own.timeline < line.timeline:
                 with contextlib.suppress(NeumannError):  # the next round tells it again
                     address = self._formation.peers[line.node_id]
-                    await replica.env.net.call(address, lines.BESIDE, told, _TELL_TIMEOUT_S)
+                    await replica.env.net.call(address, fencing.BESIDE, told, _TELL_TIMEOUT_S)
 
     def told(self, replica: Replica, node_id: str, data: bytes) -> None:
         """The leader of a lower line calls. It counts like an answer if it is a configured peer that can't be
@@ -123,7 +123,7 @@ class LineGuard:
         history = decode(data, f"the history that {node_id} sent")
         is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
         if is_stranger and history.timeline < replica.identity.timeline:
-            self._callers[node_id] = Answer(node_id, history=history, leader=node_id)
+            self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
         """Commit the last entry of this line. If that fails, the next round judges again."""

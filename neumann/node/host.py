@@ -33,20 +33,20 @@ from neumann.errors import (
 )
 from neumann.format import names
 from neumann.format.history import History
-from neumann.format.limits import LINES_END_LEVEL
+from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.node import rejoin
 from neumann.node.formation import Formation
-from neumann.node.guard import LineGuard
+from neumann.node.guard import TimelineGuard
 from neumann.node.startup import (
     Action,
-    Answer,
     Decision,
     DiskState,
+    PeerReport,
     decide,
     look,
-    remedy_for_damage,
+    remedy_for_corruption,
     remedy_without_leader,
     was_removed,
     with_remedy,
@@ -55,9 +55,9 @@ from neumann.recovery import swap
 from neumann.recovery.catalog import log_end
 from neumann.recovery.init_cluster import CHECK
 from neumann.replica import opening
-from neumann.replica.answers import End, end_all
 from neumann.replica.archiving import Protector
 from neumann.replica.replica import Replica
+from neumann.replica.responses import End, end_all
 from neumann.snapshot import install
 from neumann.upkeep import repair
 from neumann.upkeep.metrics import Metrics, usage_of
@@ -89,20 +89,20 @@ class Host:
         self.decision = Decision(Action.WAIT, "starting")
         self.on_disk = DiskState()
         self.formation = Formation(env, config, self.paths, env.entropy.randrange(1 << 32))
-        self.lane = env.lane("node")
+        self.io_thread = env.io_thread("node")
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._bootstrap = bootstrap
         self._release_lock: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_installing = False
-        self.guard = LineGuard(self.formation)
+        self.guard = TimelineGuard(self.formation)
         self._is_guarding = False
         self._is_asking = False
         self._was_full = False
         self._retry_s = _ASK_AGAIN_S
         self._acting = asyncio.Lock()
         self._is_stopped = False
-        self._answers: dict[str, Answer] = {}
+        self._answers: dict[str, PeerReport] = {}
         self._is_led = True
         self._check_at_ns = 0
 
@@ -113,7 +113,7 @@ class Host:
         nothing."""
         self.env.net.bind(self)
         try:
-            await self.lane.run(self._lock_directory)
+            await self.io_thread.run(self._lock_directory)
             if not self.config.node.listen:
                 self.refuse_member_of_cluster()
             await self._begin()
@@ -162,7 +162,7 @@ class Host:
         return look(self.env.disk, self.paths, self.config.node.id, self.config.node.advertise)
 
     async def _look(self) -> DiskState:
-        on_disk: DiskState = await self.lane.run(self._read_disk)
+        on_disk: DiskState = await self.io_thread.run(self._read_disk)
         return on_disk
 
     async def _begin(self) -> None:
@@ -202,22 +202,22 @@ class Host:
         finally:
             self._is_asking = False
 
-    async def _act(self, answers: dict[str, Answer]) -> bool:
+    async def _act(self, answers: dict[str, PeerReport]) -> bool:
         """Decide and carry it out. True if the peers have to be asked again. A full disk makes the node
         wait."""
         self._retry_s = _ASK_AGAIN_S
         try:
             if self._was_full:
-                self.on_disk = await self.lane.run(self._finish_and_look)
+                self.on_disk = await self.io_thread.run(self._finish_and_look)
                 self._was_full = False
             return await self._carry_out(answers)
         except (DiskFull, OSError) as error:
             if not is_full(error):
                 raise
-            self._wait_for_room(error)
+            self._wait_for_space(error)
             return True
 
-    def _wait_for_room(self, error: Exception) -> None:
+    def _wait_for_space(self, error: Exception) -> None:
         """Wait, and remember that a step may be half done. It is finished or undone before the next
         decision."""
         self._was_full, self._retry_s = True, _OPEN_AGAIN_S
@@ -226,11 +226,11 @@ class Host:
             log.error("%s; %s", decision.reason, decision.remedy)
         self.decision = decision
 
-    async def _carry_out(self, answers: dict[str, Answer]) -> bool:
+    async def _carry_out(self, answers: dict[str, PeerReport]) -> bool:
         on_disk, self._answers = self.on_disk, answers
         self._check_state(is_led=any(answer.leader for answer in answers.values()))
         decision = self._decide(answers, on_disk)
-        if decision.action is Action.FORM and (found := await self.lane.run(self._find_backups)):
+        if decision.action is Action.FORM and (found := await self.io_thread.run(self._find_backups)):
             decision, self._retry_s = found, _LOOK_AGAIN_S
         if decision != self.decision:
             log.info("%s: %s", decision.action, decision.reason)
@@ -284,7 +284,7 @@ class Host:
         again = self._decide(await self.formation.ask(), self.on_disk)
         return again.action is decision.action
 
-    def _decide(self, answers: dict[str, Answer], on_disk: DiskState) -> Decision:
+    def _decide(self, answers: dict[str, PeerReport], on_disk: DiskState) -> Decision:
         own, repo = self.config.node.id, self.config.backup.repo
         return decide(on_disk, own, self.formation.peers, answers, bootstrap=self._bootstrap, repo=repo)
 
@@ -293,7 +293,12 @@ class Host:
         supply yet. If somebody has put other state here, the node stays up, but serves nothing."""
         try:
             opened = await opening.open_with_repair(
-                self.env, self.lane, self.paths, self.config, self.metrics, [*self.formation.peers.values()]
+                self.env,
+                self.io_thread,
+                self.paths,
+                self.config,
+                self.metrics,
+                [*self.formation.peers.values()],
             )
         except (RefusedByState, NotFound) as error:
             self.decision = Decision(Action.WAIT, error.message, error.remedy)
@@ -304,18 +309,18 @@ class Host:
                 own, repo = self.config.node.id, self.config.backup.repo
                 raise with_remedy(error, self.on_disk, own, repo) from error
             if not repair.is_of_table(self.paths, error):
-                self.on_disk = (await self._look())._replace(damage=error.message)
+                self.on_disk = (await self._look())._replace(corruption=error.message)
                 return True
             own, repo = self.config.node.id, self.config.backup.repo
-            end = await self.lane.run(partial(log_end, self.env.disk, self.paths))
+            end = await self.io_thread.run(partial(log_end, self.env.disk, self.paths))
             self.on_disk = self.on_disk._replace(unopened=error.message, end=end)
-            remedy = remedy_for_damage(self.on_disk, own, self.formation.peers, self._answers, repo)
+            remedy = remedy_for_corruption(self.on_disk, own, self.formation.peers, self._answers, repo)
             self.decision = Decision(Action.WAIT, error.message, remedy)
             self._retry_s = _OPEN_AGAIN_S
             return True
         self.on_disk = self.on_disk._replace(unopened="")
-        for kind, outcome in opened.damage:
-            self.metrics.count_damage(kind, outcome)
+        for kind, outcome in opened.corruption:
+            self.metrics.count_corruption(kind, outcome)
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
         self.env.net.bind(replica.peers)
@@ -340,23 +345,23 @@ class Host:
             self.spawn(self._try_state(self.on_disk.history))
 
     async def _try_state(self, history: History | None) -> None:
-        damage = ""
+        corruption = ""
         try:
             await self.env.jobs.run(CHECK, {"data_dir": self.paths.root}, is_idle=True)
         except NeumannError as error:
-            damage = error.message
+            corruption = error.message
         if self._is_led or self.on_disk.history != history:
             return
-        self.on_disk = self.on_disk._replace(whole=not damage)
-        if damage:
-            log.error("no cluster can be bootstrapped from the state of this node: %s", damage)
+        self.on_disk = self.on_disk._replace(whole=not corruption)
+        if corruption:
+            log.error("no cluster can be bootstrapped from the state of this node: %s", corruption)
             self._check_at_ns = self.env.clock.monotonic_ns() + int(_CHECK_AGAIN_S * 1e9)
 
     async def _audit(self, replica: Replica) -> None:
         while self.replica is replica:
             await replica.snapshots.audit()
             try:
-                self.metrics.usage = await self.lane.run(partial(usage_of, self.env.disk, self.paths))
+                self.metrics.usage = await self.io_thread.run(partial(usage_of, self.env.disk, self.paths))
             except OSError as error:
                 log.info("the size of aside/ will be measured later: %s", error)
             await asyncio.sleep(_AUDIT_S)
@@ -379,7 +384,7 @@ class Host:
             self.formation.close,
             self.env.net.close,
             self.env.jobs.close,
-            self.lane.close,
+            self.io_thread.close,
             self._unlock,
         )
 
@@ -438,7 +443,7 @@ class Host:
             return False, self.decision.reason, self.decision.remedy
         if replica.failure is not None:
             return False, str(replica.failure), "see the node's log"
-        if (ended := replica.line_error()) is not None:
+        if (ended := replica.timeline_error()) is not None:
             return False, ended.message, ended.remedy
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
@@ -449,7 +454,7 @@ class Host:
 
     def _remedy_without_leader(self, replica: Replica) -> str:
         last, lost = replica.raft.last, "" if replica.raft.floor == (0, 0) else "the log lost entries"
-        on_disk = self._state_of(replica)._replace(end=(last.term, last.index), damage=lost)
+        on_disk = self._state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
         peers, repo = self.formation.peers, self.config.backup.repo
         return remedy_without_leader(on_disk, self.config.node.id, peers, self._answers, repo)
 
@@ -498,13 +503,13 @@ class Host:
             return
         if replica.raft.role != "leader":
             self.guard.serves = bool(replica.raft.leader)
-        elif not (self._is_guarding or self.guard.has_judged):
+        elif not (self._is_guarding or self.guard.has_evaluated):
             self._is_guarding = True
             self.spawn(self._ask_as_leader(replica))
 
     async def _ask_as_leader(self, replica: Replica) -> None:
         try:
-            has_lines = replica.state.feature_level >= LINES_END_LEVEL
+            has_lines = replica.state.feature_level >= FENCING_LEVEL
             answers = await (self.guard.ask(replica) if has_lines else self.formation.ask())
             decision = self._decide(answers, self._state_of(replica))
             if decision.action is not Action.RUN:
@@ -524,7 +529,7 @@ class Host:
     async def _ask_around(self, replica: Replica) -> None:
         """A leader asks whether another line of history is served. A replica without a leader asks whether
         the cluster has removed it: nobody sends messages to a removed member."""
-        has_lines = replica.state.feature_level >= LINES_END_LEVEL
+        has_lines = replica.state.feature_level >= FENCING_LEVEL
         self._check_state(is_led=bool(replica.raft.leader))
         if not self.formation.peers or (replica.raft.leader and not has_lines):
             return
@@ -569,7 +574,9 @@ class Host:
         try:
             if not (address := replica.address_of(leader)):
                 return
-            fetched = await install.fetch(self.env.net, address, offer, self.env.disk, self.lane, self.paths)
+            fetched = await install.fetch(
+                self.env.net, address, offer, self.env.disk, self.io_thread, self.paths
+            )
             point = fetched.manifest.point
             if replica.failure is not None or replica.holds(point):
                 return
@@ -579,7 +586,9 @@ class Host:
             # It has acknowledged frames until it was closed. Keep those after the snapshot.
             if not replica.holds(point):
                 segment_bytes = self.config.wal.segment_bytes_max
-                await self.lane.run(lambda: install.place(self.env.disk, self.paths, fetched, segment_bytes))
+                await self.io_thread.run(
+                    lambda: install.place(self.env.disk, self.paths, fetched, segment_bytes)
+                )
                 log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
             if await self._open():
                 self._begin_asking()
@@ -587,7 +596,7 @@ class Host:
             if self.replica is None:
                 if not is_full(error):
                     raise
-                self._wait_for_room(error)
+                self._wait_for_space(error)
                 self._begin_asking()
                 return
             if isinstance(error, FormatTooNew):
@@ -609,7 +618,7 @@ class Host:
         return await asyncio.shield(task)
 
     async def _rejoin(self) -> str:
-        answers = await self.formation.ask_who_is_up()
+        answers = await self.formation.probe_after_wait()
         async with self._acting:
             on_disk = self._state_of(self.replica) if self.replica is not None else self.on_disk
             if not on_disk.vote and on_disk.data is None:
@@ -621,10 +630,10 @@ class Host:
                 raise Unavailable("a snapshot is being installed here", remedy="try again")
             if self._was_full:
                 raise DiskFull(self.decision.reason, remedy=self.decision.remedy)
-            await self._leave(rejoin.leader_to_ask(on_disk, self.config.node.id, answers))
+            await self._leave(rejoin.consenting_leader(on_disk, self.config.node.id, answers))
             return await self._set_aside()
 
-    async def _leave(self, peer: Answer | None) -> None:
+    async def _leave(self, peer: PeerReport | None) -> None:
         """Close the replica, so that nobody counts on it, and ask the leader that `peer` knows for its final
         consent (node/rejoin.py). If the leader refuses, the replica is opened again."""
         self.decision = Decision(
@@ -633,7 +642,7 @@ class Host:
         replica = self.replica
         try:
             await self._close_replica(hand_over=True)
-            departure = await self.lane.run(
+            departure = await self.io_thread.run(
                 lambda: rejoin.departure_of_disk(self.env.disk, self.paths, self.config.node.id)
             )
             self.on_disk = await self._look()
@@ -645,7 +654,7 @@ class Host:
             departure = departure._replace(address=self.config.node.advertise)
         if peer is not None:
             try:
-                await rejoin.ask_to_leave(self.env.net, peer, departure)
+                await rejoin.request_consent(self.env.net, peer, departure)
             except BaseException:
                 self._begin_asking()
                 raise
@@ -655,7 +664,7 @@ class Host:
         try:
             self.formation.renew()  # first, because the node may notice only later that its state has gone
             now_ns = self.env.clock.wall_ns()
-            aside_id: str = await self.lane.run(
+            aside_id: str = await self.io_thread.run(
                 lambda: swap.set_aside(self.env.disk, self.paths, "rejoin", now_ns)
             )
             self.on_disk = await self._look()
@@ -674,7 +683,7 @@ class Host:
             failure = _failure_of(error)
             self.fail(failure)
             return failure
-        self._wait_for_room(error)
+        self._wait_for_space(error)
         self._begin_asking()
         return DiskFull(self.decision.reason, remedy=_REJOIN_AGAIN)
 

@@ -82,11 +82,11 @@ def way_on(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str
 def begin(holdings: Mapping[str, Holding], repo: str) -> str:
     """Begin with the node that has most. The others join it: by themselves, or their own remedy is then to
     rejoin. Without a repository, the state of that node must be whole."""
-    damaged = [n for n, held in holdings.items() if not held.whole]
+    corrupt = [n for n, held in holdings.items() if not held.whole]
     whole = [n for n, held in holdings.items() if held.whole and held.end > (0, 0)]
-    if damaged and not whole and not repo:
-        return f"the state of {_listed(damaged)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
-    first = max(sorted(holdings if repo or not damaged else whole), key=lambda n: holdings[n])
+    if corrupt and not whole and not repo:
+        return f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
+    first = max(sorted(holdings if repo or not corrupt else whole), key=lambda n: holdings[n])
     own = holdings[first]
     if own.aside:
         return f"stop {first}; neumann-admin aside-return {own.aside} on {first}; start {first}"

@@ -33,7 +33,7 @@ def describe_log(replica: Replica) -> list[object]:
 
 async def read_log(
     replica: Replica,
-    lane: Any,
+    io_thread: Any,
     cluster_id: bytes,
     timeline: str,
     after: int,
@@ -61,7 +61,7 @@ async def read_log(
     reached, data = _reached(replica), b""
     if reached > after:
         last = _run_end(replica, LogPoint(after, 0, chain), reached, bytes_max)
-        data = await lane.run(lambda: replica.wal.read(after, last))
+        data = await io_thread.run(lambda: replica.wal.read(after, last))
     return [reached, replica.env.clock.wall_ns(), data]
 
 
@@ -94,7 +94,7 @@ class RestorePoints:
 
     def __init__(self, env: Env) -> None:
         self._disk = env.disk
-        self._lane = env.lane("restore points")
+        self._io_thread = env.io_thread("restore points")
         self._known: dict[SegmentInfo, _Points] = {}
         self._closed = False
 
@@ -110,8 +110,8 @@ class RestorePoints:
             if points is None:
                 if self._closed:
                     raise Unavailable("this node is stopping", remedy="try another node")
-                points, is_whole = await self._lane.run(partial(_read_points, self._disk, segment.path))
-                if is_whole and segment.sealed and segment.last_index <= through:
+                points, is_intact = await self._io_thread.run(partial(_read_points, self._disk, segment.path))
+                if is_intact and segment.sealed and segment.last_index <= through:
                     self._known[segment] = points
             found += [point for point in points if point.index <= through]
         for dropped in self._known.keys() - set(segments):
@@ -126,7 +126,7 @@ class RestorePoints:
     def close(self) -> None:
         """Stop. A segment that is being read is read to its end first."""
         self._closed = True
-        self._lane.close()
+        self._io_thread.close()
 
 
 def _read_points(disk: Disk, path: str) -> tuple[_Points, bool]:

@@ -18,7 +18,7 @@ from neumann.errors import (
     NotLeader,
 )
 from neumann.format import command
-from neumann.node import counting, lines, log_reads, operations, rejoin, status
+from neumann.node import counting, fencing, log_reads, operations, rejoin, status
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
 from neumann.node.forwarding import REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
@@ -29,8 +29,8 @@ from neumann.node.rejoin import Departure
 from neumann.node.watching import Watching
 from neumann.query.statement import Params, QueryResult
 from neumann.replica import archiving, reader
-from neumann.replica.answers import FutureSink, Sink, Version, as_version, end_all
 from neumann.replica.replica import Replica
+from neumann.replica.responses import FutureSink, Sink, Version, as_version, end_all
 from neumann.snapshot import transfer
 
 
@@ -46,7 +46,7 @@ class Node:
         self._leader_calls = LeaderCalls(host)
         self._forwarded = ForwardedWrites(host, self._leader_calls)
         self._reads = LocalReads(host)
-        self._tail_lane = host.env.lane("tail")
+        self._tail_thread = host.env.io_thread("tail")
         self.counts = SnapshotCounts(host)
         self._restore_points = RestorePoints(host.env)
         self.scans = Scans(host.env, self._reads)
@@ -80,7 +80,7 @@ class Node:
         """Stop in order; a leader hands over first. StorageFailed means that the disk failed meanwhile. The
         node has stopped then too, and holds no lock or file any more."""
         self._queries.give_up()
-        parts = (self.counts, self.scans, self._queries, self._tail_lane, self._restore_points)
+        parts = (self.counts, self.scans, self._queries, self._tail_thread, self._restore_points)
         await end_all(self.host.stop, *(part.close for part in parts))
 
     def take_config(self, config: Config) -> None:
@@ -117,11 +117,11 @@ class Node:
 
     async def call(self, method: str, params: Sequence[Any]) -> Any:
         """Carry out an RPC method, except the hot ones. BadInput for an unknown method or bad parameters."""
-        disk, paths, run = self.env.disk, self.paths, self.host.lane.run
+        disk, paths, run = self.env.disk, self.paths, self.host.io_thread.run
         match method, params:
             case "who", ():
                 return self.host.who()
-            case lines.BESIDE, (str() as node_id, bytes() as data):
+            case fencing.BESIDE, (str() as node_id, bytes() as data):
                 return self.host.guard.told(self.host.running_replica(), node_id, data)
             case "announce", (str() as node_id, bytes() as storage_id, str() as address):
                 replica = self.host.running_replica()
@@ -129,7 +129,7 @@ class Node:
                 return await replica.membership.announce(node_id, storage_id, address)
             case "leave", (str() as node_id, bytes() as storage_id, int() as start, int() as term, *moved):
                 departure = Departure(node_id, storage_id, start, term, *map(str, moved[:1]))
-                return await rejoin.answer_departure(self.host.running_replica(), departure)
+                return await rejoin.respond_to_departure(self.host.running_replica(), departure)
             case "snapshot.describe", (str() as snapshot_id,):
                 return await self._describe_snapshot(snapshot_id)
             case "snapshot.read", (str() as snapshot_id, str() as name, int() as offset, int() as length):
@@ -154,7 +154,7 @@ class Node:
             ):
                 replica = self.host.running_replica()
                 return await log_reads.read_log(
-                    replica, self._tail_lane, cluster_id, timeline, after, chain, bytes_max, wait_s
+                    replica, self._tail_thread, cluster_id, timeline, after, chain, bytes_max, wait_s
                 )
             case "segment.find", (bytes() as cluster_id, str() as timeline, int() as index):
                 return archiving.find_segment(self.host.running_replica(), cluster_id, timeline, index)
@@ -190,7 +190,7 @@ class Node:
         archiving = replica.state.archiving
         through = archiving.through if archiving.on else None
         history, segments = replica.manifest.history, replica.wal.segments()
-        described: dict[str, Any] = await self.host.lane.run(
+        described: dict[str, Any] = await self.host.io_thread.run(
             partial(transfer.describe, self.env.disk, self.paths, history, snapshot_id, segments, through)
         )
         return described

@@ -177,7 +177,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
 
 def check_leads(replica: Replica) -> None:
     """Unavailable unless this node leads a timeline that has not ended."""
-    if (ended := replica.line_error()) is not None:
+    if (ended := replica.timeline_error()) is not None:
         raise ended
     if not replica.leads:
         raise Unavailable("this node is not the leader", remedy="try again: a leader is being found")

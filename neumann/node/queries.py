@@ -13,7 +13,7 @@ from itertools import accumulate
 from typing import Any, NamedTuple, TypeVar
 
 from neumann.config import LimitsConfig
-from neumann.env import Clock, Env, Lane
+from neumann.env import Clock, Env, IoThread
 from neumann.env.settled import settled
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR, split_row_key
@@ -22,8 +22,8 @@ from neumann.node.forwarding import LEADER_CHECK_S, REQUEST_TIMEOUT_S
 from neumann.node.host import Host
 from neumann.query import statement
 from neumann.query.statement import Params, QueryResult
-from neumann.replica.answers import Version
 from neumann.replica.replica import Replica
+from neumann.replica.responses import Version
 from neumann.store.view import scan_range
 
 _T = TypeVar("_T")
@@ -77,8 +77,8 @@ class Scans:
     """Scans, lists of tables and counts."""
 
     def __init__(self, env: Env, reads: LocalReads) -> None:
-        self._lane = env.lane("scan")
-        self._count_lane = env.lane("count")
+        self._io_thread = env.io_thread("scan")
+        self._count_thread = env.io_thread("count")
         self._reads = reads
         self._counted: tuple[int, int, bytes] | None = None
 
@@ -108,7 +108,9 @@ class Scans:
             raise BadInput(f"limit {limit}", remedy=f"1 to {_LIMIT_MAX}; use the cursor for more")
         low, high = scan_range(table, start, stop, prefix)
         view = await self._view(stale)
-        rows = await self._read(self._lane, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES))
+        rows = await self._read(
+            self._io_thread, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES)
+        )
         count = min(limit, _fitting(rows))
         found = [(split_row_key(row)[1], v[0], v[1], v[2]) for row, v in rows[:count]]
         cursor = ""
@@ -119,7 +121,7 @@ class Scans:
     async def tables(self, stale: bool) -> list[str]:
         """See Node.tables. It costs one seek a table."""
         view = await self._view(stale)
-        return list(await self._read(self._lane, view.tables))
+        return list(await self._read(self._io_thread, view.tables))
 
     async def count(self) -> tuple[int, bytes]:
         """(live rows, content digest) of the current state; counted again only after another entry was
@@ -128,7 +130,7 @@ class Scans:
         index = replica.applier.applied_index
         if self._counted is None or self._counted[0] != index:
             view = replica.store.view()
-            rows, digest = await self._read(self._count_lane, lambda: (view.count(), view.content_digest()))
+            rows, digest = await self._read(self._count_thread, lambda: (view.count(), view.content_digest()))
             self._counted = (index, rows, digest)
         return self._counted[1], self._counted[2]
 
@@ -158,12 +160,12 @@ class Scans:
 
     def close(self) -> None:
         """End the lanes."""
-        self._lane.close()
-        self._count_lane.close()
+        self._io_thread.close()
+        self._count_thread.close()
 
-    async def _read(self, lane: Lane, work: Callable[[], Any]) -> Any:
+    async def _read(self, io_thread: IoThread, work: Callable[[], Any]) -> Any:
         """Read in a lane. A corrupt table file is first repaired from a peer, if possible."""
-        return await self._reads.replica().repair.read_with_repair(lambda: lane.run(work))
+        return await self._reads.replica().repair.read_with_repair(lambda: io_thread.run(work))
 
     async def _view(self, stale: bool) -> Any:
         if not stale:
@@ -188,9 +190,9 @@ class Queries:
         self._limits = limits
         self._clock = env.clock
         self._reads = reads
-        self._lanes = [env.lane(f"query {number}") for number in range(QUERIES_MAX)]
+        self._io_threads = [env.io_thread(f"query {number}") for number in range(QUERIES_MAX)]
         self._slots = asyncio.Semaphore(QUERIES_MAX)
-        self._running: dict[Lane, _Deadline] = {}
+        self._running: dict[IoThread, _Deadline] = {}
 
     async def run(
         self, sql: str, params: Params, stale: bool, rows_max: int | None, timeout_s: float | None
@@ -210,22 +212,22 @@ class Queries:
             raise BackPressure(
                 f"other queries ran for {limit_s:g} s before this one", remedy="try again"
             ) from None
-        lane = next(lane for lane in self._lanes if lane not in self._running)
-        limit = self._running[lane] = _Deadline(self._clock, deadline - loop.time(), limit_s)
+        io_thread = next(io_thread for io_thread in self._io_threads if io_thread not in self._running)
+        limit = self._running[io_thread] = _Deadline(self._clock, deadline - loop.time(), limit_s)
         try:
             if not stale:
                 await self._reads.barrier(limit_s)
             replica = self._reads.replica()
             view, index = replica.store.view(), replica.applier.applied_index
             result: QueryResult = await replica.repair.read_with_repair(
-                lambda: lane.run(
+                lambda: io_thread.run(
                     lambda: statement.run(view, index, sql, params, rows_max=rows_max, check=limit.check)
                 )
             )
             return result
         finally:
             limit.given_up = True
-            del self._running[lane]
+            del self._running[io_thread]
             self._slots.release()
 
     def give_up(self) -> None:
@@ -235,8 +237,8 @@ class Queries:
 
     def close(self) -> None:
         """End the lanes."""
-        for lane in self._lanes:
-            lane.close()
+        for io_thread in self._io_threads:
+            io_thread.close()
 
 
 class _Deadline:

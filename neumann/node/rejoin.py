@@ -48,7 +48,7 @@ from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.node.formation import Formation
 from neumann.node.operations import POLL_S, check_leads
-from neumann.node.startup import Answer, DiskState, look, was_removed
+from neumann.node.startup import DiskState, PeerReport, look, was_removed
 from neumann.raft.quorum import majority
 from neumann.recovery.adopt import read_identity
 from neumann.replica.replica import Replica
@@ -60,7 +60,7 @@ _EVERY_START = (1 << 63) - 1
 
 
 def refusal(
-    on_disk: DiskState, node_id: str, answers: Mapping[str, Answer], *, is_stopped: bool
+    on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport], *, is_stopped: bool
 ) -> RefusedByState | None:
     """Why this node has to keep its state; None if it may give it up."""
     needed_by = ""
@@ -88,7 +88,9 @@ def refusal(
     return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY)
 
 
-def leader_to_ask(on_disk: DiskState, node_id: str, answers: Mapping[str, Answer]) -> Answer | None:
+def consenting_leader(
+    on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]
+) -> PeerReport | None:
     """The peer that knows the leader whose consent is needed, for a state that is not refused. None if no
     consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
     leading = [a for a in answers.values() if a.leader not in ("", node_id) and a.history is not None]
@@ -127,7 +129,7 @@ def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
     return Departure(node_id, storage_id, vote.start_number, vote.term)
 
 
-async def ask_for_stopped(env: Env, config: Config) -> None:
+async def request_consent_offline(env: Env, config: Config) -> None:
     """Ask whether the state of this stopped node may go. RefusedByState or Unavailable if it has to stay."""
     own, paths = config.node, Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
@@ -135,21 +137,21 @@ async def ask_for_stopped(env: Env, config: Config) -> None:
         on_disk = look(env.disk, paths, own.id, own.advertise)
         if not on_disk.vote:
             return
-        answers = await formation.ask_who_is_up()
+        answers = await formation.probe_after_wait()
         refused = refusal(on_disk, own.id, answers, is_stopped=True)
         if refused is not None:
             raise refused
-        peer = leader_to_ask(on_disk, own.id, answers)
+        peer = consenting_leader(on_disk, own.id, answers)
         if peer is not None:
             departure = departure_of_disk(env.disk, paths, own.id)
-            await ask_to_leave(
+            await request_consent(
                 env.net, peer, departure._replace(address=own.advertise if on_disk.moved else "")
             )
     finally:
         formation.close()
 
 
-async def ask_to_leave(net: Net, peer: Answer, departure: Departure) -> None:
+async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> None:
     """Ask the leader that `peer` knows for its consent. RefusedByState or Unavailable if the state has to
     stay."""
     # A leader of the first release does not know the last field.
@@ -172,7 +174,7 @@ async def ask_to_leave(net: Net, peer: Answer, departure: Departure) -> None:
     raise Unavailable(f"{peer.leader} sent an invalid response to leave", remedy="try again")
 
 
-async def answer_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
+async def respond_to_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
     """The leader's answer. `text` is "" for consent, otherwise the reason against it. The leader first waits
     half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
     go on leading."""

@@ -19,7 +19,7 @@ from neumann.format import history as history_format
 from neumann.format import names, node_files
 from neumann.format.history import History
 from neumann.format.ids import Configuration, Timeline
-from neumann.format.limits import LINES_END_LEVEL
+from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.node.judgment import UNKNOWN, Holding, begin, only_here, rejoin, way_on
@@ -68,7 +68,8 @@ class DiskState(NamedTuple):
     - `unreadable`: why neither slot of the vote record or of the sync mark can be read. The node has lost its
       state.
     - `diverged`: how an earlier run found that this replica differs from the others.
-    - `damage`: why the replica can't be opened. `unopened`: the same, but a peer may mend it, so it is tried
+    - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may mend it, so it is
+    tried
       again.
     - `whole`: False if a check has found that no cluster can begin with this state.
     - `moved`: from where to where, if the cluster knows this member at another address than its own.
@@ -86,7 +87,7 @@ class DiskState(NamedTuple):
     members_index: int = 0
     unreadable: str = ""
     diverged: str = ""
-    damage: str = ""
+    corruption: str = ""
     unopened: str = ""
     whole: bool = True
     moved: str = ""
@@ -99,11 +100,11 @@ class DiskState(NamedTuple):
     @property
     def votes(self) -> bool:
         """Whether this member can take part in an election."""
-        damage = self.damage or self.unopened or self.unreadable
-        return self.vote and not (damage or self.diverged or self.moved)
+        corruption = self.corruption or self.unopened or self.unreadable
+        return self.vote and not (corruption or self.diverged or self.moved)
 
 
-class Answer(NamedTuple):
+class PeerReport(NamedTuple):
     """What one peer says about itself (RPC `who`).
 
     - `members`: node ids of the committed configuration, and `members_index`: its index. Empty and 0 while a
@@ -112,7 +113,7 @@ class Answer(NamedTuple):
       have caught up.
     - `end`: (term, index) of its last entry. `votes`, `whole` and `given_up`: as in
       DiskState.
-    - `ended`: its line has ended for another one, or is about to (node/lines.py).
+    - `ended`: its line has ended for another one, or is about to (node/fencing.py).
     """
 
     node_id: str
@@ -143,7 +144,7 @@ class Decision(NamedTuple):
     action: Action
     reason: str
     remedy: str = ""
-    leader: Answer | None = None
+    leader: PeerReport | None = None
     has_backups: bool = False
     """It would create an empty cluster, but `protect` names a repository that is in use."""
 
@@ -152,7 +153,7 @@ def decide(
     on_disk: DiskState,
     node_id: str,
     peers: Mapping[str, str],
-    answers: Mapping[str, Answer],
+    answers: Mapping[str, PeerReport],
     *,
     bootstrap: bool,
     repo: str = "",
@@ -168,9 +169,9 @@ def decide(
             f"the data directory contains unknown files: {listed}",
             "give the node an empty directory, or move that away",
         )
-    if on_disk.diverged or on_disk.damage:
-        reason = on_disk.damage or f"this replica has diverged: {on_disk.diverged}"
-        return Decision(Action.WAIT, reason, remedy_for_damage(on_disk, node_id, peers, answers, repo))
+    if on_disk.diverged or on_disk.corruption:
+        reason = on_disk.corruption or f"this replica has diverged: {on_disk.diverged}"
+        return Decision(Action.WAIT, reason, remedy_for_corruption(on_disk, node_id, peers, answers, repo))
     if on_disk.vote and not on_disk.unreadable:
         return _as_member(on_disk, node_id, peers, answers, repo)
     if on_disk.unreadable and on_disk.sole_voter:
@@ -200,26 +201,26 @@ def decide(
 
 
 def remedy_without_leader(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, Answer], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do where a member runs and nobody leads."""
     silent = {peer: address for peer, address in peers.items() if peer not in answers}
     return way_on(_holdings(on_disk, node_id, answers), silent, repo)
 
 
-def remedy_elsewhere(peers: Mapping[str, str], answers: Mapping[str, Answer], repo: str) -> str:
+def remedy_elsewhere(peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str) -> str:
     """What to do if the state of this node is of no use. "" if no other node has any."""
     silent = {peer: address for peer, address in peers.items() if peer not in answers}
     holdings = {a.node_id: _holding(a) for a in answers.values()}
     return way_on(holdings, silent, repo) if any(held.end > (0, 0) for held in holdings.values()) else ""
 
 
-def _holdings(on_disk: DiskState, node_id: str, answers: Mapping[str, Answer]) -> dict[str, Holding]:
+def _holdings(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]) -> dict[str, Holding]:
     """What this node and those that answered have."""
     return {node_id: _holding(on_disk), **{a.node_id: _holding(a) for a in answers.values()}}
 
 
-def _holding(of: DiskState | Answer) -> Holding:
+def _holding(of: DiskState | PeerReport) -> Holding:
     if of.given_up is not None:
         counter = of.given_up.history.timeline.counter
         return Holding(counter, of.given_up.end, aside=of.given_up.id, data_dir=of.data_dir)
@@ -231,11 +232,11 @@ def _holding(of: DiskState | Answer) -> Holding:
 
 
 def _as_member(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, Answer], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
 ) -> Decision:
     """A node with a vote never gives it up because of what the network says (R12). A sole voter also waits if
     a peer serves any other history. But if a peer knows a leader of this node's own timeline, the node
-    runs. From feature level 2 on, members of two lines run, and their leaders judge (node/lines.py)."""
+    runs. From feature level 2 on, members of two lines run, and their leaders judge (node/fencing.py)."""
     assert on_disk.history is not None
     own = on_disk.history
     removed = was_removed(on_disk, node_id, answers)
@@ -250,7 +251,7 @@ def _as_member(
         if answer.history is None or not (answer.leader or answer.sole_voter):
             continue
         kin = history_format.relation(own, answer.history)
-        if kin == "same" or (kin != "foreign" and on_disk.feature_level >= LINES_END_LEVEL):
+        if kin == "same" or (kin != "foreign" and on_disk.feature_level >= FENCING_LEVEL):
             continue
         if on_disk.sole_voter or (kin in ("ancestor", "descendant") and answer.leader):
             return Decision(
@@ -263,19 +264,19 @@ def _as_member(
 
 
 def _moved(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, Answer], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
 ) -> Decision:
     """The others dial a member where the configuration has it. A copy of a member's disk has its vote too,
     and could win an election that the member does not know of."""
     reason = f"this is the disk of member {node_id}, which has moved {on_disk.moved}"
-    remedy = remedy_for_damage(on_disk, node_id, peers, answers, repo)
+    remedy = remedy_for_corruption(on_disk, node_id, peers, answers, repo)
     if any(a.leader for a in answers.values()):
         return Decision(Action.WAIT, reason, f"{remedy}; if this is a copy of its disk: delete it")
     return Decision(Action.WAIT, f"{reason}; its cluster has no leader", remedy)
 
 
-def remedy_for_damage(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, Answer], repo: str
+def remedy_for_corruption(
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do with a member that can't run as it is."""
     for answer in answers.values():
@@ -290,7 +291,7 @@ def _only_here(on_disk: DiskState, other: History) -> str:
     return only_here(on_disk.history, on_disk.end[1], other) if on_disk.history else ""
 
 
-def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, Answer]) -> Decision | None:
+def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]) -> Decision | None:
     """WAIT if the cluster has removed this member. A peer of its timeline proves that: it knows a leader, and
     a committed configuration without this node that is not older than the newest one known here. A peer that
     knows a configuration with this node proves the opposite. The node gives nothing up, and asks until
@@ -321,7 +322,7 @@ def _fork(own: History, other: History, kin: str) -> str:
     return f"; the younger forked at index {younger[len(older)].fork_index}"
 
 
-def _join(on_disk: DiskState, leading: list[Answer]) -> Decision:
+def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
     inviting = [a for a in leading if a.lists_us]
     if not inviting:
         return Decision(
@@ -342,7 +343,7 @@ def _join(on_disk: DiskState, leading: list[Answer]) -> Decision:
 
 
 def _form(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, Answer], remedy: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], remedy: str
 ) -> Decision:
     """`--bootstrap`, and no peer that answered has a vote. The node decides only when all configured peers
     have answered."""

@@ -140,7 +140,7 @@ def verdict(
     voters = replica.raft.configuration.voters
     silent = sorted({*voters} - heard_lately(replica))
     free_min = replica.config.store.disk_free_bytes_min
-    full = [v for v in replica.peers.without_room(free_min) if v not in silent]
+    full = [v for v in replica.peers.without_space(free_min) if v not in silent]
     behind = [v for v in voters if v not in silent and replica.membership.is_behind(v)]
     replaced = [v for v in silent if v in replica.peers.successors]
     lost = [v for v in silent if v not in replaced]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from neumann.env.interfaces import Env, Lane
+from neumann.env.interfaces import Env, IoThread
 from neumann.errors import NeumannError, Unavailable
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ class Calls:
 
     def __init__(self, env: Env) -> None:
         self._env = env
-        self._idle: list[Lane] = []
+        self._idle: list[IoThread] = []
         self._busy = 0
         self._is_closed = False
 
@@ -36,22 +36,24 @@ class Calls:
         try:
             while not result.done():
                 if not attempts or self._busy < _THREADS_MAX:
-                    lane = self._idle.pop() if self._idle else self._env.lane("protect")
+                    io_thread = self._idle.pop() if self._idle else self._env.io_thread("protect")
                     self._busy += 1
                     attempts += 1
-                    lane.submit(work, partial(self._done, lane, result))
+                    io_thread.submit(work, partial(self._done, io_thread, result))
                 await asyncio.wait([result], timeout=patience_s + size / _SLOWEST_BYTES_PER_S)
             return result.result()
         finally:
             if not result.cancel():
                 result.exception()  # the caller was cancelled just when an attempt had failed
 
-    def _done(self, lane: Lane, result: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
+    def _done(
+        self, io_thread: IoThread, result: asyncio.Future[Any], value: Any, error: BaseException | None
+    ) -> None:
         self._busy -= 1
         if self._is_closed:
-            lane.close()
+            io_thread.close()
         else:
-            self._idle.append(lane)
+            self._idle.append(io_thread)
         if result.done():
             return
         if error is None:

@@ -144,7 +144,7 @@ class Leadership:
             if view is not None and self.stream.index >= through and not self.stream.garbage:
                 is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
                 was_due |= is_due
-                if view.fault or not (is_due or (was_due and self._steps) or self._damage(view)):
+                if view.fault or not (is_due or (was_due and self._steps) or self._corruption(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
 
@@ -153,11 +153,11 @@ class Leadership:
         if self.replica.state.archiving.through <= self._history.base.index:
             await self.upload("", names.history_name(self._history.timeline))
         await self.stream.finish(through)
-        if damage := self._known_damage():
-            _log.warning("stopping, and the latest state cannot be restored yet: %s", damage)
+        if corruption := self._known_corruption():
+            _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
 
-    def _known_damage(self) -> str:
-        return self._damage(self._watch.view) if self._watch.view is not None else ""
+    def _known_corruption(self) -> str:
+        return self._corruption(self._watch.view) if self._watch.view is not None else ""
 
     # --- repairs and backups -----------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class Leadership:
             if self._steps and step not in self._failures.steps:
                 continue
             # A repair that never helps must not fill the repository with backups.
-            attempts = attempts + 1 if step in self._failures.steps or self._known_damage() else 0
+            attempts = attempts + 1 if step in self._failures.steps or self._known_corruption() else 0
             if attempts > 1:
                 await self._pause(attempts)
 
@@ -219,7 +219,7 @@ class Leadership:
             return "verify", lambda: self._verify(base.backup)
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
-        is_needed = self._damage(view) or self._is_requested
+        is_needed = self._corruption(view) or self._is_requested
         if (
             not is_needed
             and base is not None
@@ -240,7 +240,7 @@ class Leadership:
         self._reuploaded.clear()
         return None
 
-    def _damage(self, view: View) -> str:
+    def _corruption(self, view: View) -> str:
         """Why `latest` cannot be restored from the repository, or ""."""
         base, timeline = view.findings.base, self._history.timeline
         if base is None:
@@ -390,7 +390,7 @@ class Leadership:
         )
         base = view.findings.base if view is not None else None
         window = None
-        if base is not None and not is_broken and not self._watch.is_stale and stream.is_proven:
+        if base is not None and not is_broken and not self._watch.is_stale and stream.is_confirmed:
             last = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
             window = RestorableWindow(
                 str(self._history.timeline), base.point.index, last[0], base.time_ns, last[1]
@@ -430,7 +430,7 @@ class Leadership:
             yield Problem(
                 "lag", f"{self.location} lacks the writes of the last {lag_s:.0f} s", _CHECK_STORAGE
             )
-        if view is None or lag_s is None or not self.stream.is_proven:
+        if view is None or lag_s is None or not self.stream.is_confirmed:
             if not failing:
                 yield Problem(
                     "starting", f"the leader has not yet confirmed the log in {self.location}", _WAIT
@@ -439,8 +439,8 @@ class Leadership:
             yield Problem("probe", f"{self.location} does not respond", _CHECK_STORAGE)
         if view is None:
             return
-        if damage := self._damage(view):
-            yield Problem("restore", f"the latest state cannot be restored: {damage}", _AUTOMATIC)
+        if corruption := self._corruption(view):
+            yield Problem("restore", f"the latest state cannot be restored: {corruption}", _AUTOMATIC)
         if (conflict := self._watch.conflict) is not None:
             yield conflict
         every_s = self._node.config.backup.backup_every

@@ -18,9 +18,9 @@ from neumann.snapshot.segment_file import (
     SEAL_BYTES_MAX,
     End,
     headers_of,
+    intact_frames,
     scan_segment,
     seal_frame,
-    whole_frames,
 )
 
 PAGE = 1000
@@ -139,7 +139,7 @@ def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
     try:
         if (stored := backend.read(key_of(name))) is None:
             return None
-        size = whole_frames(stored.data, name).bytes
+        size = intact_frames(stored.data, name).bytes
     except Corrupt:
         return None
     frames = headers_of(stored.data[:size], name)
@@ -182,7 +182,7 @@ def put_segment(backend: Backend, history: History, name: str, data: bytes, sour
     file, but never an intact one."""
     scan, seal = scan_segment(data, source, bodies=True), seal_frame(data[-SEAL_BYTES_MAX:])
     if scan.end is not End.SEALED or seal is None:
-        raise Corrupt(scan.damage, remedy="run neumann-admin verify-checksums on the leader")
+        raise Corrupt(scan.corruption, remedy="run neumann-admin verify-checksums on the leader")
     ensure_history(backend, history)
     key = key_of(name)
     try:

@@ -45,14 +45,14 @@ class Stream:
     parts            the size of each part that the open segment has there
     garbage          parts that an uploaded segment has replaced
     uploaded         segments that the probe has not seen yet, and need not read
-    unproven_index   until this index is archived, a part may be missing
+    unconfirmed_index   until this index is archived, a part may be missing
     writes           counts the starts and ends of writes, so it is odd during one
     """
 
     def __init__(
         self, replica: Replica, backend: Callable[[], Backend], calls: Calls, failures: Failures
     ) -> None:
-        self.index = self.time_ns = self.uploaded_ns = self.unproven_index = self.writes = 0
+        self.index = self.time_ns = self.uploaded_ns = self.unconfirmed_index = self.writes = 0
         self.is_attached = self.is_hurried = False
         self.parts: dict[str, int] = {}
         self.garbage: set[str] = set()
@@ -82,13 +82,13 @@ class Stream:
         return (self._clock.elapsed_ns() - self._covered_ns) / 1e9
 
     @property
-    def is_proven(self) -> bool:
+    def is_confirmed(self) -> bool:
         """Whether the parts are known to continue the archived segments without a gap."""
-        return self._replica.state.archiving.through >= self.unproven_index
+        return self._replica.state.archiving.through >= self.unconfirmed_index
 
     def distrust_parts(self) -> None:
         """A part may be missing: replace all of them by a sealed segment."""
-        self.unproven_index = max(self.unproven_index, self.index)
+        self.unconfirmed_index = max(self.unconfirmed_index, self.index)
 
     async def run(self) -> None:
         """Upload until cancelled."""
@@ -172,7 +172,7 @@ class Stream:
         if end.parts and not is_intact:
             self.distrust_parts()
         if archived <= self._history.base.index:  # only then does the log say that the history file exists
-            self.unproven_index = max(self.unproven_index, archived + 1)
+            self.unconfirmed_index = max(self.unconfirmed_index, archived + 1)
 
     def _skip_archived(self) -> None:
         """Skip what the archiver has uploaded, or has declared lost."""
@@ -217,7 +217,7 @@ class Stream:
         except Corrupt as error:
             self.writes += 1
             if not replica.has_ended:
-                await replica.repair.mend(error)  # this node's own log: a peer may have an intact copy
+                await replica.repair.repair_file(error)  # this node's own log: a peer may have an intact copy
             raise
         except NeumannError:
             self.writes += 1
@@ -230,7 +230,7 @@ class Stream:
         replica = self._replica
         sealed = max(replica.wal.sealed_through, replica.wal.base.index, self._seal_index)
         is_crowded = len(self.parts) >= _PARTS_MAX and sealed <= replica.state.archiving.through
-        if (self.unproven_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
+        if (self.unconfirmed_index > sealed or is_crowded) and replica.leads and replica.state.pause is None:
             self._seal_index = replica.duties.propose_marker(seal=True)
             replica.pump()
 

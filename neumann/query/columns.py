@@ -128,7 +128,7 @@ def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
     return columns
 
 
-def _runs(view: View, table: str, check: Interrupt, blocks_at_once: int) -> Iterator[Columns]:
-    for rows in view.runs(row_key(table, ""), table_end(table), blocks_at_once=blocks_at_once):
+def _runs(view: View, table: str, check: Interrupt, blocks_per_read: int) -> Iterator[Columns]:
+    for rows in view.runs(row_key(table, ""), table_end(table), blocks_per_read=blocks_per_read):
         check()
         yield rows

@@ -137,8 +137,8 @@ class Cursor:
         if points is not None:
             self._runs = _lookups(view, sorted(points, reverse=self._reverse))
         elif low < high:
-            blocks_at_once = 1 if operators else 4
-            self._runs = view.runs(low, high, reverse=self._reverse, blocks_at_once=blocks_at_once)
+            blocks_per_read = 1 if operators else 4
+            self._runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
         self.Next()
 
     def Next(self) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from neumann.format.frame import Frame
-from neumann.format.ids import NOBODY, Candidate, Configuration, Incarnation, LogPoint
+from neumann.format.ids import NO_CANDIDATE, Candidate, Configuration, Incarnation, LogPoint
 from neumann.format.message import (
     Append,
     AppendReply,
@@ -66,7 +66,7 @@ class Raft:
 
     @property
     def voted_for(self) -> Candidate:
-        """The candidate that has this node's vote in the current term, or NOBODY."""
+        """The candidate that has this node's vote in the current term, or NO_CANDIDATE."""
         return self._state.voted_for
 
     @property
@@ -412,7 +412,7 @@ class Raft:
             self._leadership = None
             self.step_down_reason = why
         if term > state.term:
-            state.set_vote(term, NOBODY)
+            state.set_vote(term, NO_CANDIDATE)
         if state.role is not Role.FOLLOWER:
             self._election.restart_timer()
         state.role = Role.FOLLOWER

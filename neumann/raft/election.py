@@ -14,7 +14,7 @@
 
 from __future__ import annotations
 
-from neumann.format.ids import NOBODY, Candidate
+from neumann.format.ids import NO_CANDIDATE, Candidate
 from neumann.format.message import VoteReply, VoteRequest
 from neumann.raft import quorum
 from neumann.raft.config import Random
@@ -91,7 +91,7 @@ class Election:
         """Give or refuse the vote. The term of a real request is not above this node's term any more."""
         state = self._state
         node_id, storage_id = candidate
-        free = state.voted_for == candidate or (state.voted_for == NOBODY and state.leader == "")
+        free = state.voted_for == candidate or (state.voted_for == NO_CANDIDATE and state.leader == "")
         ahead = request.pre and request.term > state.term
         granted = request.term >= state.term and (free or ahead) and self._far_enough(request)
         if request.pre:

@@ -15,17 +15,18 @@ from neumann.raft.state import State
 
 
 class Follower:
-    """Answers the leader of the current term. `_round_answered` avoids a second early answer in a round."""
+    """Answers the leader of the current term. `_round_acknowledged` avoids a second early answer in a
+    round."""
 
-    __slots__ = ("_round_answered", "_state")
+    __slots__ = ("_round_acknowledged", "_state")
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._round_answered = 0
+        self._round_acknowledged = 0
 
     def new_leader(self) -> None:
         """Another term or leader: it counts its rounds from the start."""
-        self._round_answered = 0
+        self._round_acknowledged = 0
 
     def on_append(self, leader: str, message: Append) -> None:
         """Take an Append from the current leader. The chain between its frames is checked already."""
@@ -142,8 +143,8 @@ class Follower:
             state.send(leader, reply)
             return
         state.send_after_sync(leader, reply)
-        if is_vote_durable and round_number > self._round_answered:
-            self._round_answered = round_number
+        if is_vote_durable and round_number > self._round_acknowledged:
+            self._round_acknowledged = round_number
             durable = state.durable_point
             state.send(leader, AppendReply(state.term, True, durable.index, durable.term, round_number))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from neumann.format.ids import NOBODY, Candidate, Incarnation, LogPoint
+from neumann.format.ids import NO_CANDIDATE, Candidate, Incarnation, LogPoint
 from neumann.raft.core import Raft
 from neumann.raft.progress import Mode
 from neumann.raft.state import Role
@@ -21,7 +21,7 @@ from neumann.raft.state import Role
 ENDS_SEEN = 8
 
 
-class Moment(NamedTuple):
+class Observation(NamedTuple):
     """What `check_step` remembers of a core. `ends`: its last ENDS_SEEN frame ends, newest first."""
 
     role: Role
@@ -41,7 +41,7 @@ class Moment(NamedTuple):
         return self.ends[0]
 
 
-def observe(core: Raft) -> Moment:
+def observe(core: Raft) -> Observation:
     """The core as it is now."""
     matches = {n: (p.incarnation, p.match_index) for n, p in core.progress.items()}
     log = core.log
@@ -49,7 +49,7 @@ def observe(core: Raft) -> Moment:
     ends = [log.last]
     while len(ends) < ENDS_SEEN and ends[-1] != log.base:
         ends.append(log.previous_end(ends[-1].index))
-    return Moment(
+    return Observation(
         core.role,
         core.term,
         core.voted_for,
@@ -96,7 +96,7 @@ def _check_progress(core: Raft) -> None:
             assert index < core.log.base.index or core.log.end_at(index) is not None
 
 
-def check_step(before: Moment, after: Moment) -> None:
+def check_step(before: Observation, after: Observation) -> None:
     """Compare two moments of one core."""
     assert after.term >= before.term, "the term fell"
     assert after.commit_index >= before.commit_index, "the commit index fell"
@@ -106,7 +106,7 @@ def check_step(before: Moment, after: Moment) -> None:
     cut = after.last != before.last and after.last in before.ends
     assert not cut, "the log was cut, and nothing stands in the place of what was there"
     if after.term == before.term:
-        assert before.voted_for in (NOBODY, after.voted_for), "two votes in one term"
+        assert before.voted_for in (NO_CANDIDATE, after.voted_for), "two votes in one term"
         if before.role is Role.LEADER:
             assert after.last.index >= before.last.index, "a leader cut its own log"
             counted = after.commit_index > before.commit_index

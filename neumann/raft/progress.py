@@ -47,7 +47,7 @@ class Progress:
         "mode",
         "next_index",
         "probe_due",
-        "round_answered",
+        "round_acknowledged",
     )
 
     def __init__(self, next_index: int, named: bytes) -> None:
@@ -57,7 +57,7 @@ class Progress:
         self._retired: set[Incarnation] = set()
         self.match_index = 0
         self.next_index = next_index
-        self.round_answered = 0
+        self.round_acknowledged = 0
         self.commit_sent = 0
         self.in_flight: deque[tuple[int, int, int]] = deque()
         self.probe(next_index)
@@ -127,7 +127,7 @@ class Progress:
             self._retired.add(self.incarnation)
             self.incarnation = None
         self.counts = True
-        self.match_index = self.round_answered = self.commit_sent = 0
+        self.match_index = self.round_acknowledged = self.commit_sent = 0
         self.probe(next_index)
 
     def _clear_flight(self) -> None:
@@ -141,5 +141,5 @@ def successor(progress: Mapping[str, Progress], voters: Collection[str]) -> str:
     the one that answered last, because in an idle cluster another may have died long ago."""
     candidates = {voter: progress[voter] for voter in voters if voter in progress and progress[voter].counts}
     return max(
-        candidates, key=lambda v: (candidates[v].match_index, candidates[v].round_answered), default=""
+        candidates, key=lambda v: (candidates[v].match_index, candidates[v].round_acknowledged), default=""
     )

@@ -122,8 +122,8 @@ class Leadership:
             return
         if not progress.meet(incarnation, state.log.last.index + 1):
             return
-        if progress.round_answered < reply.round <= self._round:
-            progress.round_answered = reply.round
+        if progress.round_acknowledged < reply.round <= self._round:
+            progress.round_acknowledged = reply.round
             self._confirm_reads()
         if not reply.ok:
             self._on_refusal(progress, reply)
@@ -275,7 +275,9 @@ class Leadership:
             if confirmed == self._round:
                 self._spared = []
             if self._state.config.holds_back:
-                self._answered_last = [n for n, p in self.progress.items() if p.round_answered >= confirmed]
+                self._answered_last = [
+                    n for n, p in self.progress.items() if p.round_acknowledged >= confirmed
+                ]
 
     def _majority_of_rounds(self) -> int:
         """The newest round that a majority has answered, this node included."""
@@ -284,7 +286,7 @@ class Leadership:
             [
                 (self._round if state.is_voter else 0)
                 if voter == state.node_id
-                else (known.round_answered if (known := self.progress[voter]).counts else 0)
+                else (known.round_acknowledged if (known := self.progress[voter]).counts else 0)
                 for voter in state.memberships.voters
             ]
         )

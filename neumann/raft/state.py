@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from neumann.format.frame import Frame, Kind
-from neumann.format.ids import NOBODY, Candidate, LogPoint
+from neumann.format.ids import NO_CANDIDATE, Candidate, LogPoint
 from neumann.format.message import Message
 from neumann.raft.config import InitialState, RaftConfig
 from neumann.raft.membership import Memberships
@@ -54,7 +54,7 @@ class State:
         self.diverged = ""
         self.outbox = Outbox(log.last.index)
         if self.term < log.last.term:  # a crash kept the frames of a batch, but not its vote
-            self.set_vote(log.last.term, NOBODY)
+            self.set_vote(log.last.term, NO_CANDIDATE)
         self.lift_floor()
 
     @property
@@ -81,7 +81,7 @@ class State:
 
     def set_vote(self, term: int, voted_for: Candidate) -> None:
         """Enter `term`, or give this term's vote. The others learn of it only once it is durable."""
-        assert term > self.term or (term == self.term and self.voted_for in (NOBODY, voted_for))
+        assert term > self.term or (term == self.term and self.voted_for in (NO_CANDIDATE, voted_for))
         if (term, voted_for) != (self.term, self.voted_for):
             self.term = term
             self.voted_for = voted_for

@@ -5,7 +5,7 @@ One engine serves point-in-time recovery, full restore and disaster recovery. It
 targets.py        recovery targets: a time, an index, a name
 catalog.py        the files of an archive, and its gaps
 timelines.py      timelines across restores
-wrong_time.py     unreliable timestamps
+clock_errors.py     unreliable timestamps
 path.py           from a snapshot through the log to a target
 entries.py        describes the entries around a target
 plan.py           what a restore will do

@@ -33,7 +33,7 @@ from neumann.format import frame as frame_format
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format import segment as segment_format
-from neumann.format.frame import HEADER_BYTES, FrameDamaged, FrameHeader
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, FrameHeader
 from neumann.format.history import History
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.names import Paths
@@ -495,7 +495,7 @@ def _decode_head(data: bytes, size: int, path: str, key: _Key) -> SegmentFile:
         )
     try:
         first_time_ns = frame_format.decode_header(data, SEGMENT_HEADER_BYTES).time_ns
-    except FrameDamaged:
+    except CorruptFrame:
         first_time_ns = 0
     return SegmentFile(path, header.cluster_id, *key, header.previous, first_time_ns, size)
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
-from neumann.format.frame import Frame, FrameDamaged, FrameHeader, Kind
+from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.recovery.catalog import Catalog, SegmentFile
 from neumann.recovery.path import CutPoint
@@ -58,7 +58,7 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
             what = (
                 describe_command(commands[position]) if commands and position < len(commands) else _NO_EFFECT
             )
-        except FrameDamaged as error:  # an entry after the target may be corrupt
+        except CorruptFrame as error:  # an entry after the target may be corrupt
             what = f"unreadable: {error.message}"
     return EntrySummary(index, header.time_ns, what)
 

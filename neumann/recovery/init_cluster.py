@@ -256,17 +256,17 @@ def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
 
 def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
     """The newest sound snapshot of the member in `old`, and its own log after it."""
-    data, damage = _newest_sound(disk, old)
+    data, corruption = _newest_sound(disk, old)
     try:
         return data, _own_tail(disk, old, catalog, data.manifest)
     except Corrupt as error:  # the log does not reach back to an older snapshot
-        raise Corrupt(damage or error.message, remedy=error.remedy) from error
+        raise Corrupt(corruption or error.message, remedy=error.remedy) from error
 
 
 def _newest_sound(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
     """The newest snapshot of the member in `old` whose tables are all good, in store/ or published. The log
     may lead on from an older one too. Then also what is wrong with the newest."""
-    damage = ""
+    corruption = ""
     try:
         found = find_data(disk, old)
     except WrongHistory:  # somebody's copy of another snapshot lies there too
@@ -275,10 +275,10 @@ def _newest_sound(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
     for data in found:
         try:
             check_tables(disk, data.directory, data.manifest)
-            return data, damage
+            return data, corruption
         except (Corrupt, FileNotFoundError) as error:
-            damage = damage or f"{error}"
-    raise Corrupt(damage or f"{old.store} has no manifest", remedy=_RESTORE)
+            corruption = corruption or f"{error}"
+    raise Corrupt(corruption or f"{old.store} has no manifest", remedy=_RESTORE)
 
 
 def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
@@ -286,23 +286,24 @@ def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) ->
     synced."""
     cursor: LogPoint = manifest.point
     parts = []
-    damage = ""
+    corruption = ""
     for segment in catalog.segments(manifest.history.timeline):
         found = catalog.scan(segment, bodies=True)
         if found.last.index <= cursor.index:
             continue
         if segment.first_index > cursor.index + 1:
-            damage = f"{segment.path} does not continue the log at {cursor.index}"
+            corruption = f"{segment.path} does not continue the log at {cursor.index}"
             break
         parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, found.last.index))
         cursor = found.last
         if found.end is not End.SEALED:
-            damage = found.damage
+            corruption = found.corruption
             break
     _, mark = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark).read()
     if cursor.index < mark.index:
         raise Corrupt(
-            f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: {damage}",
+            f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: "
+            f"{corruption}",
             remedy=_RESTORE,
         )
     return parts

@@ -63,7 +63,7 @@ def check_log(
         files_read += is_read
         read = catalog.scan(segment, bodies=is_read)
         if read.end is not End.SEALED and not catalog.is_partial(segment):
-            wrong.append(Corrupt(read.damage))
+            wrong.append(Corrupt(read.corruption))
         times = read.first_time_ns, read.last_time_ns
         run = LogRange(
             segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
@@ -118,9 +118,9 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
     clusters = sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids())
     if len(clusters) > 1:
         found.append(WrongHistory(f"files of {len(clusters)} clusters: {' and '.join(clusters)}"))
-    damaged = {problem.timeline for problem in catalog.problems if not problem.first_index}
+    corrupt = {problem.timeline for problem in catalog.problems if not problem.first_index}
     for timeline in sorted(
-        {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - damaged
+        {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - corrupt
     ):
         found.append(
             ArchiveGap(

@@ -209,7 +209,7 @@ def _check_one_cluster(catalog: Catalog) -> None:
     clusters = sorted(catalog.cluster_ids())
     if len(clusters) > 1:
         every = " and ".join(cluster.hex() for cluster in clusters)
-        newest = {line.history.cluster_id: line.timeline for line in timelines.lines_in(catalog)}
+        newest = {line.history.cluster_id: line.timeline for line in timelines.lineages_in(catalog)}
         choices = "; ".join(f"--timeline {newest[c]} of {c.hex()}" for c in clusters if c in newest)
         raise WrongHistory(
             f"the source holds files of {len(clusters)} clusters: {every}",
@@ -227,9 +227,9 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
         if catalog.last_to_begin(t)
     }
     if orphans:
-        damaged = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
-        if damaged:
-            raise damaged[0].error
+        corrupt = [p for p in catalog.problems if p.timeline in orphans and not p.first_index]
+        if corrupt:
+            raise corrupt[0].error
         raise ArchiveGap(
             f"the parent of timeline {min(orphans)} is unknown: its history file is missing",
             remedy="copy the .history files too, or name a --timeline that is known",
@@ -237,7 +237,7 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
         )
     if not catalog.histories:
         raise BeyondArchive("the source holds neither a log nor a snapshot", remedy="check its path")
-    return timelines.line_of(catalog, target, running).history
+    return timelines.lineage_of(catalog, target, running).history
 
 
 def _path_on(
@@ -359,7 +359,7 @@ def _name_other_timeline(
 ) -> None:
     """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if a
     person names it."""
-    for line in reversed(timelines.lines_in(catalog)):
+    for line in reversed(timelines.lineages_in(catalog)):
         try:
             _path_on(catalog, snapshots, target, timelines.stretches(line.history))
         except NeumannError:
@@ -466,8 +466,10 @@ def _add_segment(
     last_index = stretch.fork_index
     if stop.position is not None and stop.position[0] == reach.number:
         last_index = min(last_index, stop.position[1])
-    is_whole = found.last.index <= last_index and (stop.time_ns is None or found.last_time_ns <= stop.time_ns)
-    if is_whole and segment.first_index == reach.cursor.index + 1:
+    is_intact = found.last.index <= last_index and (
+        stop.time_ns is None or found.last_time_ns <= stop.time_ns
+    )
+    if is_intact and segment.first_index == reach.cursor.index + 1:
         if segment.previous != reach.cursor:
             reach.error = _discontinuity(segment, reach.cursor)
         else:
@@ -475,8 +477,8 @@ def _add_segment(
     else:
         _add_part(catalog, segment, last_index, stop, reach)
     ends_well = found.end is End.SEALED or is_partial
-    if reach.error is None and not reach.complete and is_whole and not ends_well:
-        _end_damaged(found, stop, reach)
+    if reach.error is None and not reach.complete and is_intact and not ends_well:
+        _end_corrupt(found, stop, reach)
     return True
 
 
@@ -537,7 +539,7 @@ def _end(catalog: Catalog, line: Sequence[Stretch], stop: Stop, reach: Reach) ->
         if reach.cursor.index and not problem.error.remedy:
             problem.error.remedy = f"what is before it can be reached: --until-index {reach.cursor.index}"
     elif broken is not None:
-        _end_damaged(broken, stop, reach)
+        _end_corrupt(broken, stop, reach)
     elif (stretch.timeline, wanted) in catalog.cold():
         reach.error = _cold_error(catalog, (stretch.timeline, wanted))
     elif later:
@@ -556,7 +558,7 @@ def _cold_error(catalog: Catalog, segment: tuple[Timeline, int]) -> NeumannError
     return Unavailable("a segment has just been thawed", remedy="run the command again")
 
 
-def _end_damaged(found: SegmentScan, stop: Stop, reach: Reach) -> None:
+def _end_corrupt(found: SegmentScan, stop: Stop, reach: Reach) -> None:
     """The rest of a segment can't be read. The frames before the damage are good, and may be enough."""
     if stop.time_ns == reach.time_ns or stop.position == (reach.number, reach.cursor.index):
         reach.complete = True
@@ -564,7 +566,7 @@ def _end_damaged(found: SegmentScan, stop: Stop, reach: Reach) -> None:
     good = f"what is before it can be reached: --until-index {found.last.index}"
     if found.last_time_ns:
         good += f" or --until {time_text(found.last_time_ns)}"
-    reach.error = Corrupt(found.damage, remedy=f"copy that file again; {good}")
+    reach.error = Corrupt(found.corruption, remedy=f"copy that file again; {good}")
 
 
 def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
@@ -621,10 +623,10 @@ def survey(
         segment.timeline for segment in catalog.newest()
     }
     snapshots += empty_snapshots(catalog, snapshots, 1)
-    lines, latest, refused = timelines.lines_in(catalog), None, lost
+    lines, latest, refused = timelines.lineages_in(catalog), None, lost
     if lines:
         try:
-            latest = timelines.line_of(catalog, LATEST, running).history
+            latest = timelines.lineage_of(catalog, LATEST, running).history
             refused = refused or latest_refusal(catalog, snapshots, latest)
         except NeumannError as error:
             refused = refused or error
@@ -685,7 +687,7 @@ def snapshots_in(disk: Files, directory: str) -> tuple[list[Snapshot], list[str]
         if published.complete and published.manifest is not None:
             snapshots.append(Snapshot(published.manifest, published.path, "snapshot"))
         else:
-            notes.append(f"{published.path} is not used: {published.damage}")
+            notes.append(f"{published.path} is not used: {published.corruption}")
     return snapshots, notes
 
 

@@ -33,6 +33,7 @@ from neumann.format.times import time_text
 from neumann.recovery import swap, timelines
 from neumann.recovery.adopt import seen_on_disk
 from neumann.recovery.catalog import Catalog, KnownSegment, describe_lost_log
+from neumann.recovery.clock_errors import refuse_unreliable_time
 from neumann.recovery.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
 from neumann.recovery.replay import (
     check_tables,
@@ -40,15 +41,14 @@ from neumann.recovery.replay import (
     table_directories,
 )
 from neumann.recovery.targets import Target, TargetKind
-from neumann.recovery.wrong_time import refuse_wrong_time
 from neumann.store.manifests import load_newest
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
     """What wal-replay was asked for. A place is an absolute directory, `host:path`, `s3://...`, or "" for
-    none. With `place_alone` the snapshots of the data directory are not used, and never the one with the id
-    `without`.
+    none. With `repository_alone` the snapshots of the data directory are not used, and never the one with the
+    id `without`.
 
     `to` is restored instead of `data_dir`, which then only supplies snapshots. `jobs` log files are fetched
     at the same time; 0 leaves that to the backend. `running` is the timeline of a cluster that runs, as it
@@ -72,7 +72,7 @@ class Request:
     index_jump: int | None = None
     as_new_cluster: bool = False
     start_paused: bool = False
-    place_alone: bool = False
+    repository_alone: bool = False
     without: str = ""
     delta: bool = False
     again: bool = False
@@ -89,7 +89,7 @@ class Request:
         return self.to or self.data_dir
 
     @property
-    def is_proof(self) -> bool:
+    def is_restore_test(self) -> bool:
         """Whether it is a restore beside the cluster, which shows that the archive is good."""
         return self.as_new_cluster or bool(self.to)
 
@@ -127,7 +127,7 @@ def plan_restore(env: Env, request: Request) -> Plan:
     prefetcher = _prefetcher(env, request)
     try:
         plan = make_plan(env, request, prefetcher)
-        _check_room(plan)
+        _check_space(plan)
         return plan
     except BaseException:
         prefetcher.close()
@@ -140,7 +140,7 @@ def _prefetcher(env: Env, request: Request) -> Prefetcher:
     )
 
 
-def check_place(env: Env, plan: Plan) -> None:
+def check_repository_alone(env: Env, plan: Plan) -> None:
     """If the plan begins with a snapshot of the data directory, check that another machine can reach the same
     target from the repository alone. The error is that machine's."""
     request, directory = plan.request, plan.path.snapshot.directory
@@ -148,7 +148,7 @@ def check_place(env: Env, plan: Plan) -> None:
         return
     prefetcher = _prefetcher(env, request)
     try:
-        alone = make_plan(env, replace(request, place_alone=True), prefetcher)
+        alone = make_plan(env, replace(request, repository_alone=True), prefetcher)
         if alone.path.origin != plan.path.origin:
             timeline, index = alone.path.origin
             raise ArchiveGap(f"it ends at index {index} of timeline {timeline}")
@@ -174,7 +174,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     snapshots, unused = snapshots_in(files, source.snapshot_directory)
     notes += unused
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
-    if not request.place_alone:
+    if not request.repository_alone:
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
@@ -183,7 +183,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
         snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
     path = _find_sound_path(files, catalog, snapshots, request, notes, unused)
     if request.target.kind is TargetKind.TIME:
-        refuse_wrong_time(catalog, path)
+        refuse_unreliable_time(catalog, path)
     if not request.as_new_cluster:
         _refuse_slow_clock(catalog, env.clock.wall_ns())
     path = path._replace(seen=path.seen | seen_on_disk(disk, Paths(request.data_dir)))
@@ -211,7 +211,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
 def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
     """RefusedByState if this machine's clock is behind the clocks of the cluster at the end of the archive.
     The new timeline would seem older than writes that it leaves out, so the old nodes would not give way to
-    it (node/lines.py)."""
+    it (node/fencing.py)."""
     seals = chain.from_iterable(catalog.seals(one.timeline, one.first_index) for one in catalog.newest())
     clocks = [seal.clock_ns for seal in seals if seal.error_ns <= TIME_ERROR_MAX_NS]
     if (newest_ns := max(clocks, default=0)) > now_ns + TIME_ERROR_MAX_NS:
@@ -235,18 +235,18 @@ def _find_sound_path(
     If the target can't be reached without a damaged snapshot, Corrupt names the first one. `unused` has a
     line for each incomplete snapshot, and explains a gap.
     """
-    damage: Corrupt | None = None
+    corruption: Corrupt | None = None
     while True:
         begins = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
         try:
             path = find_path(catalog, begins, request.target, request.timeline, request.running)
         except NeumannError as refusal:
-            if damage is None:
+            if corruption is None:
                 if isinstance(refusal, ArchiveGap | BeyondArchive):
                     refusal.remedy = "; ".join(filter(None, [refusal.remedy, *unused]))
                 raise
-            damage.remedy = f"copy it again; without it: {refusal}"
-            raise damage from refusal
+            corruption.remedy = f"copy it again; without it: {refusal}"
+            raise corruption from refusal
         snapshot = path.snapshot
         try:
             if snapshot.directory:
@@ -254,7 +254,7 @@ def _find_sound_path(
             return path
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
-            damage = damage or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
+            corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
             snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
 
 
@@ -301,7 +301,7 @@ def reused_directories(disk: Disk, request: Request) -> list[str]:
     return table_directories(disk, Paths(request.data_dir)) if request.delta and not request.to else []
 
 
-def _check_room(plan: Plan) -> None:
+def _check_space(plan: Plan) -> None:
     if plan.needed_bytes <= plan.free_bytes:
         return
     raise DiskFull(
@@ -372,7 +372,7 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
     """The target may mean another timeline, or none, when the cluster is stopped for the restore."""
     timeline = path.line[-1].timeline
     with contextlib.suppress(WrongHistory):
-        if timelines.line_of(catalog, path.target).timeline == timeline:
+        if timelines.lineage_of(catalog, path.target).timeline == timeline:
             return []
     return [
         f"the running cluster is on timeline {timeline}; when it is stopped for the restore, add --timeline "

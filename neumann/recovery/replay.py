@@ -33,7 +33,7 @@ from neumann.format import special as special_format
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES, crc32c
 from neumann.format.command import decode_body
-from neumann.format.frame import HEADER_BYTES, Frame, FrameDamaged, FrameHeader, Kind
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.history import History
 from neumann.format.manifest import Archiving, Manifest, TableRef
 from neumann.format.names import Paths
@@ -48,7 +48,7 @@ from neumann.recovery.timelines import Stretch
 from neumann.snapshot.publish import open_published, table_path
 from neumann.store.jobs import FLUSH_FRAMES, VERIFY, rows_of
 from neumann.store.memtable import sorted_runs
-from neumann.store.merge import BLOCKS_AT_ONCE, merge, without_tombstones
+from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_runs
 
@@ -101,7 +101,7 @@ class Replay:
                 self._enter_timeline(part.number)
                 try:
                     self._run_segment(catalog.read(part.segment), part)
-                except FrameDamaged as error:
+                except CorruptFrame as error:
                     raise Corrupt(f"{part.segment.path}: {error.message}") from error
                 if progress is not None:
                     progress(self.entries, total)
@@ -215,7 +215,7 @@ class Replay:
     def _merge(self, count: int) -> None:
         """Merge the newest tables, which this replay has written."""
         merged, self._refs = self._refs[:count], self._refs[count:]
-        sources = [table.chunks(blocks_at_once=BLOCKS_AT_ONCE) for table in self._tables[:count]]
+        sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in self._tables[:count]]
         del self._tables[:count]
         runs = merge(sources, drop_tombstones=not self._refs)
         self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
@@ -347,7 +347,7 @@ def read_content(disk: Files, directory: str, manifest: Manifest) -> ContentSumm
 
 def _in_order(table: Table) -> Iterator[Columns]:
     """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
-    for run in table.chunks(blocks_at_once=BLOCKS_AT_ONCE):
+    for run in table.chunks(blocks_per_read=BLOCKS_PER_READ):
         if any(map(ge, run.keys, run.keys[1:])):
             raise Corrupt(f"{table.path}: the rows are out of order")
         yield run
@@ -371,5 +371,5 @@ def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
 
 def _joined(runs: Iterator[Columns]) -> Iterator[Columns]:
     """Runs as large as a merge needs them."""
-    while some := list(islice(runs, BLOCKS_AT_ONCE)):
+    while some := list(islice(runs, BLOCKS_PER_READ)):
         yield table_format.concatenate(some)

@@ -99,8 +99,8 @@ _NO_PEERS = PeerReplies(Seen())
 
 async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
     """Query the peers of the request, then `carry_out` the plan."""
-    peers = {} if plan.request.is_proof else plan.request.peers
-    return carry_out(env, plan, progress, await ask_peers(env.net, peers, plan.path.cut.history.cluster_id))
+    peers = {} if plan.request.is_restore_test else plan.request.peers
+    return carry_out(env, plan, progress, await query_peers(env.net, peers, plan.path.cut.history.cluster_id))
 
 
 def carry_out(
@@ -170,7 +170,7 @@ def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
     """Where the log of a restored directory ends now. RefusedByState if a part of its state is missing: the
     rest may have new entries, and is not replaced without `--again`."""
     catalog = Catalog(disk, paths.wal)
-    if what := _find_damage(disk, paths, catalog, done):
+    if what := _find_corruption(disk, paths, catalog, done):
         anew = "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
         made = time_text(done.made_ns, 3)
         raise RefusedByState(
@@ -179,7 +179,7 @@ def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
     return catalog.scan(catalog.segments(done.timeline)[-1], bodies=False).last.index
 
 
-def _find_damage(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> str:
+def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> str:
     """What is missing that a node needs for its start, "" for nothing."""
     if not disk.exists(paths.vote):
         return f"{paths.vote} is missing"
@@ -199,12 +199,12 @@ def _find_damage(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> 
 
 async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> Seen:
     """InUse if one of these peers serves this cluster. Returns the highest timeline that they know."""
-    replies = await ask_peers(net, peers, cluster_id)
+    replies = await query_peers(net, peers, cluster_id)
     replies.refuse_if_serving(cluster_id)
     return replies.seen
 
 
-async def ask_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
+async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
     """Query all peers about this cluster, in parallel."""
     if not peers:
         return _NO_PEERS

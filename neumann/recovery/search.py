@@ -73,7 +73,7 @@ def _in_timeline(
         if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
             wrong.append(gap(timeline, last.index + 1, segment.first_index - 1))
         if read.end is not End.SEALED and not catalog.is_partial(segment):
-            wrong.append(Corrupt(read.damage))
+            wrong.append(Corrupt(read.corruption))
         last = read.last
         yield from _in_segment(catalog, segment, read.last.index, query)
 

@@ -8,12 +8,12 @@ from typing import Any
 from neumann.errors import NeumannError
 from neumann.format.times import time_text
 from neumann.recovery.catalog import restore_points
+from neumann.recovery.clock_errors import clock_errors
 from neumann.recovery.path import Survey, Window
 from neumann.recovery.timelines import has_writes, left_out_since
-from neumann.recovery.wrong_time import wrong_times
 
 
-def window_facts(window: Window) -> dict[str, Any]:
+def window_json(window: Window) -> dict[str, Any]:
     """A window for JSON."""
     return {
         "timeline": window.timeline,
@@ -24,7 +24,7 @@ def window_facts(window: Window) -> dict[str, Any]:
     }
 
 
-def survey_facts(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
+def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
     """The survey and its problems, as `wal-list` prints them."""
     catalog = found.catalog
     points = restore_points(catalog, catalog.files)
@@ -32,7 +32,7 @@ def survey_facts(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]
         "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
         "lines": [_line_facts(found, number) for number in range(len(found.lines))],
         "windows": [
-            window_facts(window) | {"timeline": timeline}
+            window_json(window) | {"timeline": timeline}
             for timeline, windows in found.recoverable.items()
             for window in windows
         ],
@@ -52,7 +52,7 @@ def survey_facts(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]
             {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
             for head, name, index, time_ns in points
         ],
-        "wrong_times": [
+        "clock_errors": [
             {
                 "timeline": str(history.timeline),
                 "first_index": stretch.marks[0].index,
@@ -62,7 +62,7 @@ def survey_facts(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]
                 "error_seconds": round(stretch.error_s, 3),
             }
             for history in catalog.histories.values()
-            for stretch in wrong_times(catalog, history)
+            for stretch in clock_errors(catalog, history)
         ],
         "tails": [
             {

@@ -4,8 +4,8 @@ A restore starts a new timeline, which shares its parent's entries up to the for
 higher index. A `Lineage` is a timeline with its ancestors, or a list of stretches from fork to fork. A
 position is (number of the stretch, index). Indexes and times never decrease along a line.
 
-Every restore numbers its timeline above all that it can see, so the highest timeline is the newest. `line_of`
-applies one rule:
+Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
+`lineage_of` applies one rule:
 
 - `latest`, an index and a name mean the highest timeline that has neither ended nor been retired.
 - A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
@@ -97,7 +97,7 @@ class Lineage(NamedTuple):
         return newest.time_ns if newest.parent is not None else 0
 
 
-def lines_in(catalog: Catalog) -> list[Lineage]:
+def lineages_in(catalog: Catalog) -> list[Lineage]:
     """Every line of history that the archive knows, the highest one last.
 
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
@@ -116,12 +116,12 @@ def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
     return None
 
 
-def line_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
+def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     """The line that the target means. WrongHistory if only a person can decide.
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
-    lines = lines_in(catalog)
+    lines = lineages_in(catalog)
     own = [line.history for line in lines if str(line.timeline) == running and line.ended_ns is None]
     if own:
         lines = [line for line in lines if own[0].descends_from(line.history)]
@@ -156,7 +156,7 @@ def line_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
     """The timelines that keep `latest` from meaning this one: newer ones, and older ones that clients wrote
     to after it was created."""
-    lines = [line for line in lines_in(catalog) if line.timeline not in catalog.retired]
+    lines = [line for line in lineages_in(catalog) if line.timeline not in catalog.retired]
     own = next((line for line in lines if line.timeline == timeline), None)
     if own is None:
         return []

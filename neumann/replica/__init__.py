@@ -12,7 +12,7 @@ expiry.py      deletes expired rows; ages.py measures their age
 changes.py     recent changes for watches; watch_history.py keeps them across a restart
 archiving.py   the leader's side of the archive
 opening.py     opens a data directory and checks it
-answers.py     delivers responses
+responses.py     delivers responses
 
 neumann/upkeep maintains the replica's files.
 """

@@ -20,9 +20,9 @@ from neumann.format.special import Marker, Pause, Special
 from neumann.machine.apply import apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import apply_special
 from neumann.replica.ages import Ages
-from neumann.replica.answers import Sink, Version, as_version
 from neumann.replica.changes import RecentChanges
 from neumann.replica.proposer import Proposer
+from neumann.replica.responses import Sink, Version, as_version
 from neumann.store.store import COLD
 from neumann.upkeep.context import Context
 from neumann.upkeep.repair import Repair
@@ -295,7 +295,9 @@ class Applier:
                 self._context.applied(self.applied_index)
             self._run()
 
-        self._repair.submit(self._context.lanes.read, lambda: [self._store.get(row) for row in cold], done)
+        self._repair.submit(
+            self._context.io_threads.read, lambda: [self._store.get(row) for row in cold], done
+        )
 
     def _read_back(self) -> None:
         after = self.applied_index
@@ -320,7 +322,7 @@ class Applier:
                 self._keep(frame)
             self._run()
 
-        self._repair.submit(self._context.lanes.read, read, done)
+        self._repair.submit(self._context.io_threads.read, read, done)
 
 
 def _answer_singly(
@@ -409,7 +411,7 @@ class ArchiveLag:
             if segment.last_index == through:
                 self.archived_time_ns = segment.last_time_ns
 
-    def age_behind_ns(self, index: int, wall_ns: int, monotonic_ns: int) -> int:
+    def age_after_ns(self, index: int, wall_ns: int, monotonic_ns: int) -> int:
         """Age of the oldest client entry after `index`; 0 if there is none. Forgets earlier entries."""
         samples = self._samples
         while samples and samples[0].through <= index:
@@ -420,7 +422,7 @@ class ArchiveLag:
         oldest.applied_ns = oldest.applied_ns or monotonic_ns - max(0, wall_ns - oldest.time_ns)
         return monotonic_ns - oldest.applied_ns
 
-    def entries_behind(self, index: int) -> int:
+    def entries_after(self, index: int) -> int:
         """Number of client entries after `index`, an end of a segment. Forgets earlier entries."""
         known = self._entries_at
         while len(known) > 1 and known[1][0] <= index:

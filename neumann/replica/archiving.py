@@ -242,9 +242,9 @@ class LeaderArchiving:
                 continue
             is_part = not segment.sealed or segment.last_index > through
             write = partial(_write_tail, context, segment.first_index, through)
-            path = await context.lanes.io.run(write) if is_part else segment.path
+            path = await context.io_threads.io.run(write) if is_part else segment.path
             if not is_part:  # `cp` would replace a good copy that this node does not know to be archived
-                await context.lanes.io.run(partial(verify_segment, context.env.disk, path))
+                await context.io_threads.io.run(partial(verify_segment, context.env.disk, path))
             try:
                 if not await self.archiver.push_at_shutdown(path):
                     raise Unavailable(self.archiver.status.last_error)
@@ -281,7 +281,7 @@ class ReplicaLog:
         self._proposer = proposer
         self._lag = applier.lag
         self._duties = duties
-        self._lane = context.env.lane("archive")
+        self._io_thread = context.env.io_thread("archive")
 
     def settings(self) -> Settings:
         config = self._context.config
@@ -312,21 +312,21 @@ class ReplicaLog:
     def sealed_segments(self, after_index: int) -> Sequence[SegmentInfo]:
         return sealed_segments(self._context, after_index)
 
-    async def make_whole(self, path: str) -> bool:
+    async def verify_or_repair(self, path: str) -> bool:
         try:
-            await self._lane.run(partial(self._repair.segments.read, posixpath.basename(path), path))
+            await self._io_thread.run(partial(self._repair.segments.read, posixpath.basename(path), path))
         except Corrupt as error:
-            if not await self._repair.mend(error):
+            if not await self._repair.repair_file(error):
                 raise
             return False
         return True
 
     def client_age_ns(self, after_index: int) -> int:
         clock = self._context.env.clock
-        return self._lag.age_behind_ns(after_index, clock.wall_ns(), clock.monotonic_ns())
+        return self._lag.age_after_ns(after_index, clock.wall_ns(), clock.monotonic_ns())
 
     def client_entries(self, after_index: int) -> int:
-        return self._lag.entries_behind(after_index)
+        return self._lag.entries_after(after_index)
 
     async def search_peers(self, first_index: int, last_index: int) -> PeerSearch:
         """Ask all members for the sealed segment with entry `first_index`.
@@ -337,7 +337,7 @@ class ReplicaLog:
 
         Raises Corrupt or Unavailable if a peer has the segment, but it could not be fetched.
         """
-        context, lane = self._context, self._lane
+        context, io_thread = self._context, self._io_thread
         peers = [m for m in context.raft.configuration.members if m.node_id != context.identity.node_id]
         answers = await asyncio.gather(*(_ask_for_segment(context, peer, first_index) for peer in peers))
         silent = [p.node_id for p, a in zip(peers, answers, strict=True) if a is None and p.role == VOTER]
@@ -346,9 +346,9 @@ class ReplicaLog:
             if begin <= first_index:
                 path = f"{context.paths.scratch}/{name}"
                 disk = context.env.disk
-                await lane.run(partial(disk.make_dirs, context.paths.scratch))
-                await fetch_segment(context.env.net, peer.address, disk, lane, path, name, size)
-                await lane.run(partial(_check_segment, context, path, name, end))
+                await io_thread.run(partial(disk.make_dirs, context.paths.scratch))
+                await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size)
+                await io_thread.run(partial(_check_segment, context, path, name, end))
                 return PeerSearch(path, name, end)
         if silent:
             return PeerSearch(silent=tuple(silent))
@@ -365,7 +365,7 @@ class ReplicaLog:
 
     def close(self) -> None:
         """Close the lane."""
-        self._lane.close()
+        self._io_thread.close()
 
 
 def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, Sequence[Frame]]:

@@ -53,7 +53,7 @@ class Durability:
         self._peers = peers
         self._sync_mark = sync_mark
         self._vote_file = vote_file
-        self._lane = context.lanes.wal
+        self._io_thread = context.io_threads.wal
         self._is_portless = not context.config.node.listen  # so no peer waits for this loop
         self._wal = context.wal
         self._clock = context.env.clock
@@ -156,9 +156,9 @@ class Durability:
                     asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
         if self._is_portless and vote is None and batch is not None and batch.is_small_append(_SHORT_BYTES):
-            self._lane.submit_short(work, done, eager=self.is_eager)
+            self._io_thread.submit_short(work, done, eager=self.is_eager)
         else:
-            self._lane.submit(work, done)
+            self._io_thread.submit(work, done)
 
     def _retry_batch(self) -> None:
         """Create the segment after a seal, for which the disk had no room.
@@ -269,4 +269,4 @@ class SyncMarkWriter:
             elif self._wanted != mark:
                 self._arm()
 
-        self._context.lanes.mark.submit(lambda: self._file.write(mark), done)
+        self._context.io_threads.mark.submit(lambda: self._file.write(mark), done)

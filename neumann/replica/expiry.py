@@ -29,10 +29,10 @@ from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, REVISION, row_key, table_end
 from neumann.format.history import History
 from neumann.machine.outcome import Outcome
-from neumann.replica.answers import Version
 from neumann.replica.applier import Applier
 from neumann.replica.log_time import LogTime
 from neumann.replica.proposer import Proposer
+from neumann.replica.responses import Version
 from neumann.store.view import View
 from neumann.upkeep.context import Context
 from neumann.upkeep.repair import Repair
@@ -156,7 +156,7 @@ class Expiry:
         def read() -> _Rows:
             return view.scan(start, table_end(EXPIRY_TABLE), _PAGE_ROWS)
 
-        self._repair.submit(self._context.lanes.read, read, done)
+        self._repair.submit(self._context.io_threads.read, read, done)
 
     def _due_of(self, address: str, version: Version, now_ns: int) -> _Due | None:
         """When the row of this record expires."""
@@ -202,7 +202,7 @@ class Expiry:
                 if version is not None and version[1] == each.revision and record is not None:
                     self._delete(each, record)
 
-        self._repair.submit(self._context.lanes.read, read, done)
+        self._repair.submit(self._context.io_threads.read, read, done)
 
     # --- deletes ---------------------------------------------------------------------------------
 

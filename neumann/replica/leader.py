@@ -68,7 +68,7 @@ class Duties:
         self._sealed_ns = self._clock.monotonic_ns()
         self._snapshot_ns = self._clock.monotonic_ns()
 
-    def line_ended(self) -> None:
+    def timeline_ended(self) -> None:
         """The last entry of this line of history is applied. One seal follows it, by each leader."""
         self._marker_index = 0
 
@@ -117,7 +117,7 @@ class Duties:
         paused = self._state.pause is not None
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
         marker = Marker(
-            seal=seal or publish is not Publish.NO or self._must_tell_time(),
+            seal=seal or publish is not Publish.NO or self._must_record_time(),
             snapshot=snapshot,
             name=name,
             reported_index=reported[0],
@@ -127,7 +127,7 @@ class Duties:
             feature_level=self._feature_level(),
         )
         if self._state.feature_level >= _TRUE_TIME_LEVEL:
-            marker = self._log_time.told_by(marker)
+            marker = self._log_time.annotate(marker)
         now = self._clock.monotonic_ns()
         if snapshot:
             self._snapshot_ns = now
@@ -184,15 +184,15 @@ class Duties:
     def _time_seal_due(self) -> bool:
         """Not soon again: the error may be about as large as the bound."""
         now = self._clock.monotonic_ns()
-        if not self._must_tell_time() or now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS:
+        if not self._must_record_time() or now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS:
             return False
         self._time_sealed_ns = now
         return True
 
-    def _must_tell_time(self) -> bool:
+    def _must_record_time(self) -> bool:
         """Whether the next marker says something new about log time. It ends a segment then: a restore looks
         only at the ends of segments."""
-        return self._state.feature_level >= _TRUE_TIME_LEVEL and self._log_time.must_tell()
+        return self._state.feature_level >= _TRUE_TIME_LEVEL and self._log_time.must_record()
 
     def _waits_for_archive(self) -> bool:
         """Whether a sealed segment still waits for the archive. Then no other one is sealed for its age.

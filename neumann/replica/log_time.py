@@ -32,7 +32,7 @@ class LogTime:
         """Only what is seen in one leadership is compared."""
         self._median_ahead_ns: int | None = None
         self._worst_ns = self._error_ns = 0
-        self._told_wrong = False
+        self._recorded_error = False
 
     def next_ns(self) -> int:
         """The time for the next frame: above the last one's."""
@@ -65,18 +65,18 @@ class LogTime:
         next_ns = max(self.last_ns + 1, self._held_to(median))
         self._error_ns = max(spread, abs(next_ns - median))
 
-    def must_tell(self) -> bool:
+    def must_record(self) -> bool:
         """Whether log time became wrong, or was for a while, and no marker says so yet; or whether it is
         right again."""
-        if self._told_wrong:
+        if self._recorded_error:
             return self._error_ns <= TIME_ERROR_MAX_NS
         return max(self._error_ns, self._worst_ns) > TIME_ERROR_MAX_NS
 
-    def told_by(self, marker: Marker) -> Marker:
+    def annotate(self, marker: Marker) -> Marker:
         """The marker, which is made now, with how true log time is. What comes later is for the next one."""
         clocks, worst = self._peers.voters_clocks(), self._worst_ns
         told = marker._replace(clock_ns=self._median_ns(clocks), spread_ns=worst, clocks=len(clocks))
-        self._told_wrong = told.time_is_wrong(self.next_ns())
+        self._recorded_error = told.time_is_unreliable(self.next_ns())
         self._worst_ns = 0
         return told
 

@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from typing import NamedTuple
 
 from neumann.config import Config
-from neumann.env import Disk, Env, Lane
+from neumann.env import Disk, Env, IoThread
 from neumann.env.files import naming, read_file, remove_temporaries
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format import frame as frame_format
@@ -52,7 +52,7 @@ _PUT_THERE = (
 
 
 async def open_with_repair(
-    env: Env, lane: Lane, paths: Paths, config: Config, metrics: Metrics, peers: list[str]
+    env: Env, io_thread: IoThread, paths: Paths, config: Config, metrics: Metrics, peers: list[str]
 ) -> DurableState:
     """Run `open_replica` in the lane. Replace damaged tables with copies from `peers`, which are
     addresses."""
@@ -60,12 +60,12 @@ async def open_with_repair(
     try:
         while True:
             try:
-                opened: DurableState = await lane.run(
+                opened: DurableState = await io_thread.run(
                     lambda: open_replica(env.disk, paths, config, env.clock.wall_ns())
                 )
                 return opened
             except Corrupt as error:
-                if not await repair.mend(error):
+                if not await repair.repair_file(error):
                     raise
     finally:
         await repair.stop()
@@ -99,7 +99,7 @@ class DurableState(NamedTuple):
     unsealed_entries: int
     lag: ArchiveLag
     published: Manifest | None
-    damage: tuple[tuple[str, str], ...]
+    corruption: tuple[tuple[str, str], ...]
     """(kind, outcome) of each damage found, for the metric corruption_total."""
     skipped_segments: tuple[str, ...]
     """Segments before the log's base. Damage separates them from the log."""
@@ -160,17 +160,17 @@ def _open_replica(
         _unsealed_entries(wal, headers, manifest.point.index),
         _lag(headers, manifest),
         _newest_published(disk, paths, manifest, wal),
-        _damage(recovery, log_loss),
+        _corruption(recovery, log_loss),
         recovery.before,
         read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
     )
 
 
-def _damage(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
+def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
     found = [("log", "set_aside")] * len(log_loss.losses)
     if recovery.before:
         found.append(("log", "passed_over"))
-    return (*found, *[("segment", "repaired")] * len(recovery.mended))
+    return (*found, *[("segment", "repaired")] * len(recovery.repaired))
 
 
 def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> None:
@@ -246,7 +246,7 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
     the store has none, the newest published snapshot is put back. Corrupt for a missing table, because a peer
     may have it.
     """
-    manifest, damage = None, None
+    manifest, corruption = None, None
     try:
         manifest = load_newest(disk, paths.store)
         if manifest is not None and manifest.point.index < mark.manifest_index:
@@ -254,25 +254,25 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
     except Corrupt as error:
         if is_of_table(paths, error):
             raise
-        damage = error
-    if manifest is not None and damage is None:
+        corruption = error
+    if manifest is not None and corruption is None:
         return manifest
     complete = [p for p in publish.list_published(disk, paths.snapshots) if p.complete and p.manifest]
     own = [p for p in complete if p.manifest and _is_own(p.manifest, identity)]
     published = next(iter(own or complete), None)
     if published is None or published.manifest is None:
         if manifest is None:
-            raise damage or NotFound(
+            raise corruption or NotFound(
                 f"{paths.store} holds no snapshot, and {paths.snapshots} none either",
                 remedy="neumann-admin rejoin sets this state aside and joins the cluster as new",
             )
     elif manifest is None or manifest.point < published.manifest.point:
-        why = damage.message if damage else "store/ has no manifest"
+        why = corruption.message if corruption else "store/ has no manifest"
         log.warning("%s: rebuilt from the published snapshot %s", why, published.id)
         publish.put_back(disk, paths, published)
         write_manifest(disk, paths.store, published.manifest)
         return published.manifest
-    log.error("%s: the node resumes from snapshot %s and its log", damage, manifest.snapshot_id)
+    log.error("%s: the node resumes from snapshot %s and its log", corruption, manifest.snapshot_id)
     return manifest
 
 
@@ -335,7 +335,7 @@ def _open_log(
             wal.base.index,
             len(recovery.before),
         )
-    for path in recovery.mended:
+    for path in recovery.repaired:
         log.error("%s: its header was corrupt and has been rewritten", path)
     for name in recovery.strays:
         log.warning("set aside %s: it does not belong to this log", name)

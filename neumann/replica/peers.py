@@ -120,7 +120,7 @@ class Peers:
                 return
             self._net.send(address, message_format.encode(self._envelope(message), frames))
 
-        self._repair.submit(self._context.lanes.send, read, done)
+        self._repair.submit(self._context.io_threads.send, read, done)
 
     def _envelope(self, message: Message, status: Status | None = None) -> Envelope:
         own = self._identity
@@ -253,13 +253,13 @@ class Peers:
         clocks.sort()
         return clocks
 
-    def no_room_error(self, free_bytes_min: int) -> DiskFull | None:
+    def no_space_error(self, free_bytes_min: int) -> DiskFull | None:
         """An error if too many voters lack disk space for a majority to take a write, or None.
 
         Voters that were never heard count as having room. SpaceWatch checks this node's own disk.
         """
         voters = self._memberships.voters
-        full = self.without_room(free_bytes_min) if len(voters) > 1 else None
+        full = self.without_space(free_bytes_min) if len(voters) > 1 else None
         if not full or len(voters) - len(full) >= majority(len(voters)):
             return None
         listed = ", ".join(f"{voter} ({free} bytes free)" for voter, free in sorted(full.items()))
@@ -268,7 +268,7 @@ class Peers:
             remedy="free disk space there; writes resume automatically",
         )
 
-    def without_room(self, free_bytes_min: int) -> dict[str, int]:
+    def without_space(self, free_bytes_min: int) -> dict[str, int]:
         """The other voters that told of fewer free bytes, and how many these are."""
         states, full = self.states, {}
         for voter in self._memberships.voters:

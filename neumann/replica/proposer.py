@@ -21,8 +21,8 @@ from neumann.format.command import Command, Limits
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration
 from neumann.format.special import Special
-from neumann.replica.answers import FutureSink, Sink
 from neumann.replica.log_time import LogTime
+from neumann.replica.responses import FutureSink, Sink
 from neumann.upkeep.context import Context
 
 BACKLOG_HOLDS_PROPOSALS = 12
@@ -194,7 +194,7 @@ class Proposer:
         if self._ended is not None:
             self._refuse_queue(self._ended)
             return
-        if raft.role != "leader" or self._context.stood_still:
+        if raft.role != "leader" or self._context.has_stalled:
             self._refuse_queue(NotLeader("this node is not the leader", detail={"leader": raft.leader}))
             return
         if raft.transferring:

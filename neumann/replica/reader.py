@@ -2,7 +2,7 @@
 
 A round gives an index at which all reads that wait for it are linearizable (batched ReadIndex, Raft thesis
 6.4). When this node has applied that index, it answers them. On the leader, the core does the round. On
-another node, the round is one call to the leader (`ask_leader`).
+another node, the round is one call to the leader (`request_read_index`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format.node_files import Identity
-from neumann.replica.answers import Sink, Version
+from neumann.replica.responses import Sink, Version
 from neumann.store.store import COLD
 from neumann.upkeep.context import Context
 from neumann.upkeep.repair import Repair, as_error
@@ -189,7 +189,7 @@ class Reader:
                 self._start_round()
 
     def _start_round(self) -> None:
-        if (error := self._ended or self._context.line_error()) is not None:
+        if (error := self._ended or self._context.timeline_error()) is not None:
             waiting, self._waiting = self._waiting, _Round()
             self._fail(waiting, error)
         elif self._may_confirm():
@@ -219,7 +219,7 @@ class Reader:
                 return
             token = self._begin()
             try:
-                index = await ask_leader(self._context)
+                index = await request_read_index(self._context)
             except (Unavailable, OutcomeUnknown) as error:
                 self._rounds.pop(token).prepend_to(self._waiting)
                 self._fail_expired(error)
@@ -296,10 +296,12 @@ class Reader:
                 sink.failed(ids, as_error(error))
             sink.flush()
 
-        self._repair.submit(self._context.lanes.read, lambda: [self._store.get(row) for row in rows], done)
+        self._repair.submit(
+            self._context.io_threads.read, lambda: [self._store.get(row) for row in rows], done
+        )
 
 
-async def ask_leader(context: Context) -> int:
+async def request_read_index(context: Context) -> int:
     """Ask the leader for an index at which reads are linearizable.
 
     The leader answers its commit index of the moment when the call came, after a round has confirmed that it

@@ -29,7 +29,7 @@ from neumann.errors import Corrupt, DiskFull, NeumannError, NotLeader, Paused, S
 from neumann.format import node_files
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
-from neumann.format.limits import FEATURE_LEVEL, LINES_END_LEVEL
+from neumann.format.limits import FEATURE_LEVEL, FENCING_LEVEL
 from neumann.format.manifest import Manifest
 from neumann.format.message import Message, SnapshotOffer, Status
 from neumann.format.names import Paths
@@ -38,7 +38,6 @@ from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
 from neumann.machine.state import MachineState
 from neumann.raft import Raft, RaftConfig, Ready
 from neumann.raft.progress import successor
-from neumann.replica.answers import Sink, end_all
 from neumann.replica.applier import Applier
 from neumann.replica.archiving import LeaderArchiving, Protector, ReplicaLog
 from neumann.replica.durability import Durability, SyncMarkWriter
@@ -49,12 +48,13 @@ from neumann.replica.opening import DurableState
 from neumann.replica.peers import Peers
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
 from neumann.replica.reader import Reader
+from neumann.replica.responses import Sink, end_all
 from neumann.replica.watch_history import WatchHistory
 from neumann.store import pair
-from neumann.upkeep.context import Context, Lanes
+from neumann.upkeep.context import Context, IoThreads
 from neumann.upkeep.metrics import Metrics
 from neumann.upkeep.repair import ReplicaRepair, SealedSegments
-from neumann.upkeep.scrub import DamagedFiles, Scrub
+from neumann.upkeep.scrub import CorruptFiles, Scrub
 from neumann.upkeep.snapshots import LogRetention, Snapshots
 from neumann.upkeep.space import SpaceWatch
 from neumann.wal import Synced
@@ -68,7 +68,7 @@ _STALLED_TIMEOUTS = 10
 _HOLD_S = 0.005
 """So long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
 write takes as much longer."""
-_STOOD_STILL_NS = 1_000_000_000
+_STALL_NS = 1_000_000_000
 """Nobody restores a cluster in less time."""
 
 
@@ -93,7 +93,7 @@ class Replica(Context):
         self.wal = opened.wal
         self.store = opened.store
         self.state = MachineState.from_manifest(opened.manifest)
-        self.lanes = Lanes(*(env.lane(name) for name in Lanes._fields))
+        self.io_threads = IoThreads(*(env.io_thread(name) for name in IoThreads._fields))
         self.space = SpaceWatch(self)
         self.raft = make_core(env, config, opened)
         self.failure: BaseException | None = None
@@ -132,9 +132,9 @@ class Replica(Context):
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
         self.retention = LogRetention(self, self.snapshots, lambda: changes.known_after)
-        damaged_files = DamagedFiles(self, self.snapshots, self.retention)
-        is_damaged = bool(opened.skipped_segments) or not self.wal.oldest().is_whole
-        self.scrub = Scrub(self, self.repair, damaged_files, is_urgent=is_damaged)
+        corrupt_files = CorruptFiles(self, self.snapshots, self.retention)
+        is_corrupt = bool(opened.skipped_segments) or not self.wal.oldest().is_intact
+        self.scrub = Scrub(self, self.repair, corrupt_files, is_urgent=is_corrupt)
         if opened.published is not None:
             self.raft.snapshot_published(opened.published.point)
         self.duties = Duties(self, self.proposer, self.applier, self.peers, self.membership, self.snapshots)
@@ -261,9 +261,9 @@ class Replica(Context):
             *(part.stop for part in (self.durability, self.sync_mark, self.scrub, self.repair)),
             lambda: self.archiving.finish() if archives_tail else None,
             self.snapshots.checkpointer.close,
-            *(lane.close for lane in self.lanes if lane is not self.lanes.wal),
+            *(io_thread.close for io_thread in self.io_threads if io_thread is not self.io_threads.wal),
             self._write_last_mark,
-            *(held.close for held in (self.lanes.wal, self.wal, *self._files)),
+            *(held.close for held in (self.io_threads.wal, self.wal, *self._files)),
         )
 
     async def _write_last_mark(self) -> None:
@@ -272,10 +272,10 @@ class Replica(Context):
             synced = self.wal.synced
             place = SyncMark(synced.segment_first, synced.offset, *synced.point, 0, 0)
             _, mark_file = self._files
-            await self.lanes.wal.run(partial(mark_file.write, self.sync_mark.last(place)))
+            await self.io_threads.wal.run(partial(mark_file.write, self.sync_mark.last(place)))
             token = self.env.entropy.token(8)
             try:
-                await self.lanes.wal.run(partial(pair.renew, self.env.disk, self.paths, token))
+                await self.io_threads.wal.run(partial(pair.renew, self.env.disk, self.paths, token))
             except OSError as error:
                 if not is_full(error):
                     raise
@@ -309,11 +309,11 @@ class Replica(Context):
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self.metrics.loop_stall_seconds.observe(max(0.0, now_s - self._due_s))
-        stood_still, self._ticked_ns = self.stood_still, self.env.clock.elapsed_ns()
+        has_stalled, self._ticked_ns = self.has_stalled, self.env.clock.elapsed_ns()
         self._due_s = now_s + self._tick_s
         self._timer = loop.call_at(self._due_s, self._tick)
         with self.fail_on_error:
-            if stood_still and self.raft.role == "leader":
+            if has_stalled and self.raft.role == "leader":
                 log.warning("this process stalled for an election timeout: starting a new term")
                 self.raft.step_down("its process stalled")
             self.raft.tick()
@@ -377,8 +377,8 @@ class Replica(Context):
         elif isinstance(entry, Pause):
             self.duties.pause_applied(entry)
         elif isinstance(entry, Ended):
-            log.warning("%s", self.line_error())
-            self.duties.line_ended()
+            log.warning("%s", self.timeline_error())
+            self.duties.timeline_ended()
             self.changed()
         elif isinstance(entry, Archived):
             self.applier.lag.archived(self.wal.segments(), entry.through)
@@ -418,7 +418,7 @@ class Replica(Context):
             if error is not None:
                 log.error("that this replica has diverged could not be noted for the next start: %s", error)
 
-        self.lanes.io.submit(lambda: write_durable(self.env.disk, self.paths.diverged, data), done)
+        self.io_threads.io.submit(lambda: write_durable(self.env.disk, self.paths.diverged, data), done)
         self.fail(Corrupt(f"this replica has diverged: {text}", remedy="neumann-admin rejoin on this node"))
 
     # --- questions -------------------------------------------------------------------------------
@@ -444,7 +444,7 @@ class Replica(Context):
         that everything before it is applied too."""
         raft = self.raft
         settled = not self.has_ended and raft.role == "leader" and raft.own_term_committed
-        return settled and self.applier.applied_index >= self._noop_index and not self.stood_still
+        return settled and self.applier.applied_index >= self._noop_index and not self.has_stalled
 
     @property
     def leads(self) -> bool:
@@ -452,11 +452,11 @@ class Replica(Context):
         return self.is_settled and not self.raft.transferring and self.serves
 
     @property
-    def stood_still(self) -> bool:
+    def has_stalled(self) -> bool:
         """See Context. A node without peers has nobody who could decide without it."""
-        if self.state.feature_level < LINES_END_LEVEL or not self.config.node.peers:
+        if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
             return False
-        limit_ns = max(_STOOD_STILL_NS, self.config.raft.election_timeout_ms * 1_000_000)
+        limit_ns = max(_STALL_NS, self.config.raft.election_timeout_ms * 1_000_000)
         return self.env.clock.elapsed_ns() - self._ticked_ns >= limit_ns
 
     def holds(self, point: LogPoint) -> bool:
@@ -467,13 +467,13 @@ class Replica(Context):
     def write_gate(self) -> NeumannError | None:
         """See Context."""
         if self.state.ended is not None:
-            return self.line_error()
+            return self.timeline_error()
         if not self._owner.guard.serves:
             return self._owner.not_serving()
         if (pause := self.state.pause) is not None:
             text = f"writes are paused by {pause.owner}: {pause.reason or 'no reason given'}"
             return Paused(text, remedy="neumann-admin resume-writes", detail={"until_ns": pause.until_ns})
-        full = self.space.refusal or self.peers.no_room_error(self.config.store.disk_free_bytes_min)
+        full = self.space.refusal or self.peers.no_space_error(self.config.store.disk_free_bytes_min)
         wal = self.config.wal
         is_bounded = wal.archive_backlog_bytes_max or wal.archive_lag_max_s
         return full or (self.archiving.gate() if is_bounded else None)

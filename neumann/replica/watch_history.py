@@ -76,7 +76,7 @@ class WatchHistory:
             elif error is not None:
                 context.fail(error)
 
-        context.lanes.io.submit(write, done)
+        context.io_threads.io.submit(write, done)
 
     async def load(self, since: int) -> None:
         """Read the frames from before the start, if a watcher at this index needs them."""
@@ -86,7 +86,7 @@ class WatchHistory:
         if self._loading is None:
             self._loading = asyncio.get_running_loop().create_future()
             read = partial(wal.read_frames, max(changes.known_after, wal.base.index), changes.begin)
-            self._repair.submit(self._context.lanes.read, read, self._loaded)
+            self._repair.submit(self._context.io_threads.read, read, self._loaded)
         await asyncio.shield(self._loading)
 
     def _loaded(self, frames: Sequence[Frame], error: BaseException | None) -> None:

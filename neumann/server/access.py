@@ -25,7 +25,7 @@ from neumann.errors import ConfigError, Forbidden, Unauthorized
 from neumann.format.times import NS_PER_S, time_text
 from neumann.node import counting
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, OPERATIONS
-from neumann.node.lines import BESIDE
+from neumann.node.fencing import BESIDE
 from neumann.replica.reader import READ_INDEX
 from neumann.server.audit import Denials
 
@@ -64,7 +64,7 @@ class Caller(NamedTuple):
     problem: str = "forbidden"
 
 
-NOBODY = Caller("", frozenset(), "missing")
+ANONYMOUS = Caller("", frozenset(), "missing")
 _UNKNOWN = Caller("", frozenset(), "invalid")
 OWNER = Caller("owner", ROLES["operate"])
 """The user that owns the data directory, on its Unix socket."""
@@ -157,7 +157,7 @@ class Access:
             return Caller(certificate, _EVERYTHING)
         known = self._loaded.tokens.get(digest(token)) if token else None
         if known is None:
-            return _UNKNOWN if token or certificate else NOBODY
+            return _UNKNOWN if token or certificate else ANONYMOUS
         if known.expires is not None and known.expires.timestamp() <= self._now_s():
             return Caller(known.name, frozenset(), "expired")
         return Caller(known.name, ROLES[known.role])
@@ -203,7 +203,7 @@ class Access:
         expires_s = self._loaded.certificates.expires_s
         return {"certificate_expires": time_text(expires_s * NS_PER_S, 0) if expires_s else None}
 
-    def asks_http(self) -> bool:
+    def authenticates_http(self) -> bool:
         """Whether an HTTP request needs a credential."""
         return self.is_closed or self._loaded.requires_token
 

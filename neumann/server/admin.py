@@ -18,14 +18,14 @@ from neumann.format.limits import KEY_BYTES_MAX
 from neumann.node.admin import within
 from neumann.node.inputs import Inputs, timeout
 from neumann.node.node import Node
-from neumann.replica.answers import End, end_all
+from neumann.replica.responses import End, end_all
 from neumann.server import connections, openapi
 from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
 from neumann.server.general import General
-from neumann.server.http import Answer, HttpCounters, answer
+from neumann.server.http import HttpCounters, Response, answer
 from neumann.server.kv import KvRoutes
 from neumann.server.metrics import metrics_text
 from neumann.server.operations import OperationRoutes
@@ -54,7 +54,7 @@ class AdminRoutes:
         await self._reload.close()
 
     @route("GET", "/health", "anybody")
-    async def get_health(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_health(self, request: Request, inputs: Inputs) -> Response:
         """200 if this node serves requests; otherwise 503, with the reason and the remedy. `tls_errors` lists
         recent failed handshakes with other nodes, if there are any."""
         serves, reason, remedy = self._node.serving()
@@ -68,23 +68,23 @@ class AdminRoutes:
         return answer(body, status=503, headers={"Retry-After": "1"})
 
     @route("GET", "/health/live", "anybody")
-    async def get_live(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_live(self, request: Request, inputs: Inputs) -> Response:
         """200 while the process runs and its event loop turns."""
         return answer({"live": True})
 
     @route("GET", "/metrics", "metrics", answers=PLAIN)
-    async def get_metrics(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_metrics(self, request: Request, inputs: Inputs) -> Response:
         """All metrics, in the text format of Prometheus."""
         text = metrics_text(self._node.gauges() | self._reload.access.gauges(), self._counters)
-        return Answer(text, "text/plain; version=0.0.4; charset=utf-8")
+        return Response(text, "text/plain; version=0.0.4; charset=utf-8")
 
     @route("GET", "/openapi.json", "metrics")
-    async def get_openapi(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_openapi(self, request: Request, inputs: Inputs) -> Response:
         """All routes as an OpenAPI document."""
-        return Answer(self._document)
+        return Response(self._document)
 
     @route("POST", "/admin/reload", "operate", query=[_TIMEOUT], body=[_TIMEOUT])
-    async def post_reload(self, request: Request, inputs: Inputs) -> Answer:
+    async def post_reload(self, request: Request, inputs: Inputs) -> Response:
         """Read the configuration again; the response lists what has changed and what needs a restart."""
         return answer(await within(inputs["timeout_s"], self._reload.run()))
 

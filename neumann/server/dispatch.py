@@ -11,10 +11,10 @@ from neumann.env.tls import name_of_peer
 from neumann.errors import BadInput, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format.times import NS_PER_S
 from neumann.node.node import Node
-from neumann.server.access import NOBODY, Access, Caller, allows, host_of, refusal
+from neumann.server.access import ANONYMOUS, Access, Caller, allows, host_of, refusal
 from neumann.server.audit import log_call
 from neumann.server.connections import Connections
-from neumann.server.http import HttpCounters, error_answer
+from neumann.server.http import HttpCounters, error_response
 from neumann.server.origin import check_origin, host_names
 from neumann.server.request import InParts, Request
 from neumann.server.routes import Reply, Route, Routes
@@ -62,10 +62,10 @@ class Dispatch:
         route, owner = methods.get(method, (None, None))
         self._connections.begin(request.connection)
         is_logged = method != "GET" and route is not None and route.path.startswith("/admin/")
-        caller, host = NOBODY, host_of(request.connection.transport) if is_logged else ""
+        caller, host = ANONYMOUS, host_of(request.connection.transport) if is_logged else ""
         reply: Reply
         try:
-            names = None if self._access.asks_http() else self._names
+            names = None if self._access.authenticates_http() else self._names
             try:
                 check_origin(request.method, request.headers, names)
             except Forbidden:
@@ -81,14 +81,14 @@ class Dispatch:
         except Unauthorized as error:
             is_logged, target = False, route.plain_path if route is not None else _NOWHERE
             self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")
-            reply = error_answer(error)
+            reply = error_response(error)
         except NeumannError as error:
-            reply = error_answer(error)
+            reply = error_response(error)
         except InParts:
             raise
         except Exception as error:
             _log.exception("%s %s failed", request.method, request.path)
-            reply = error_answer(NeumannError(f"this is a bug in neumann: {error!r:.200}"))
+            reply = error_response(NeumannError(f"this is a bug in neumann: {error!r:.200}"))
         finally:
             self._connections.end(request.connection)
             self._in_flight.pop(request, None)
@@ -119,7 +119,7 @@ class Dispatch:
     def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:
         """Refuse a caller that may not do this."""
         role = route.role if route is not None else "operate"
-        if self._access.asks_http() and not allows(caller, role):
+        if self._access.authenticates_http() and not allows(caller, role):
             raise refusal(caller, role, f"{request.method} {request.path}")
 
     def _check_in_flight(self) -> None:
@@ -142,7 +142,7 @@ def _no_route(request: Request, allowed: list[str]) -> Reply:
     error = BadInput(
         f"{request.method} {request.path}: {problem}", remedy="GET /openapi.json lists the routes"
     )
-    found = error_answer(error, 405 if allowed else 404)
+    found = error_response(error, 405 if allowed else 404)
     if allowed:
         found.headers["Allow"] = ", ".join(allowed)
     return found

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from neumann.errors import NeumannError
 from neumann.format import rpc
 from neumann.node.node import Node
-from neumann.replica.answers import Version
+from neumann.replica.responses import Version
 
 
 class GatheredWrites:

@@ -12,7 +12,7 @@ from aiohttp import HttpVersion11, web
 
 from neumann.errors import BadInput
 from neumann.server.dispatch import Dispatch
-from neumann.server.http import Answer, error_answer
+from neumann.server.http import Response, error_response
 from neumann.server.request import GeneralRequest
 
 _CONTINUE = "100-continue"
@@ -33,7 +33,7 @@ class General:
         if expected and framework.version == HttpVersion11:
             if expected.lower() != _CONTINUE:
                 error = BadInput(f"Expect: {expected:.40}", remedy="leave it out, or send 100-continue")
-                return _response(error_answer(error, _EXPECTATION_FAILED), common)
+                return _response(error_response(error, _EXPECTATION_FAILED), common)
             await framework.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             framework.writer.output_size = 0  # the response has not started
         answer = await self._dispatch.answer(request)
@@ -41,5 +41,5 @@ class General:
         return answer if isinstance(answer, web.StreamResponse) else _response(answer, common)
 
 
-def _response(answer: Answer, common: Mapping[str, str]) -> web.Response:
+def _response(answer: Response, common: Mapping[str, str]) -> web.Response:
     return web.Response(body=answer.body, status=answer.status, headers={**common, **answer.headers})

@@ -33,7 +33,7 @@ class HttpCounters:
         self.seconds[route].observe_ns(elapsed_ns)
 
 
-class Answer:
+class Response:
     """A complete response."""
 
     __slots__ = ("body", "headers", "status")
@@ -53,13 +53,13 @@ class Answer:
             raise ValueError(f"a value with a line break would be another header: {self.headers}")
 
 
-def answer(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Answer:
+def answer(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
     """A JSON response. It ends in a newline, for people with curl."""
     data = (_to_json(body) + "\n").encode(errors="backslashreplace")
-    return Answer(data, status=status, headers=headers)
+    return Response(data, status=status, headers=headers)
 
 
-def error_answer(error: NeumannError, status: int | None = None) -> Answer:
+def error_response(error: NeumannError, status: int | None = None) -> Response:
     """The response for an error."""
     status = status or error.http_status
     body: dict[str, object] = {"error": error.message, "code": error.code, "remedy": error.remedy}

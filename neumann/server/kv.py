@@ -33,7 +33,7 @@ from neumann.machine.outcome import index_of
 from neumann.node.inputs import Array, Flag, Input, Inputs, Integer, Schema, Seconds, Text, timeout
 from neumann.node.node import Node
 from neumann.server.events import stream_changes
-from neumann.server.http import Answer, answer
+from neumann.server.http import Response, answer
 from neumann.server.request import Request
 from neumann.server.routes import EVENTS, VALUE, Header, Reply, route
 
@@ -98,13 +98,13 @@ class KvRoutes:
         self._node = node
 
     @route("GET", "/kv", "read", query=[_STALE])
-    async def get_tables(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_tables(self, request: Request, inputs: Inputs) -> Response:
         """Names of the tables that hold a row."""
         tables = await self._node.tables(stale=inputs["stale"])
         return answer({"tables": tables}, headers=self._index_header())
 
     @route("GET", _ROW, "read", query=[_STALE], headers=[_KNOWN], answers=VALUE, statuses=[200, 304])
-    async def get_row(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_row(self, request: Request, inputs: Inputs) -> Response:
         """The value of a row; 404 if the row does not exist."""
         table, key = inputs["table"], inputs["key"]
         row = await self._node.get(table, key, stale=inputs["stale"])
@@ -117,7 +117,7 @@ class KvRoutes:
         headers["X-Neumann-Time"] = time_text(time_ns)
         known = request.headers.get("If-None-Match")
         if known and (known.strip() == "*" or revision in map(_revision_of, known.split(","))):
-            return Answer(status=304, headers=headers)
+            return Response(status=304, headers=headers)
         return answer(values.to_json(packed), headers=headers)
 
     @route(
@@ -169,7 +169,7 @@ class KvRoutes:
         headers=_CONDITIONS,
         items_max=lambda limits: 2 * limits.value_bytes_max,
     )  # an item takes at least half a byte
-    async def put_row(self, request: Request, inputs: Inputs) -> Answer:
+    async def put_row(self, request: Request, inputs: Inputs) -> Response:
         """Write a row. It is deleted after `expires_in` seconds, unless it is rewritten first."""
         packed = values.from_json(inputs["value"])
         table, key = inputs["table"], inputs["key"]
@@ -181,7 +181,7 @@ class KvRoutes:
         return await self._write(command.encode_batch(ops), inputs)
 
     @route("DELETE", _ROW, "write", query=[_TIMEOUT], headers=_CONDITIONS)
-    async def delete_row(self, request: Request, inputs: Inputs) -> Answer:
+    async def delete_row(self, request: Request, inputs: Inputs) -> Response:
         """Delete a row."""
         table, key = inputs["table"], inputs["key"]
         return await self._write(command.encode_delete(table, key, _condition_of(request)), inputs)
@@ -194,7 +194,7 @@ class KvRoutes:
         body=[Array("ops", items=_OP, needed=True)],
         items_max=_batch_items_max,
     )
-    async def post_batch(self, request: Request, inputs: Inputs) -> Answer:
+    async def post_batch(self, request: Request, inputs: Inputs) -> Response:
         """Write several rows, all or none."""
         self._check_rows(len(inputs["ops"]))
         ops = [_batch_op(number, op) for number, op in enumerate(inputs["ops"], 1)]
@@ -223,7 +223,7 @@ class KvRoutes:
                 return code, table, key, (command.VALUE, row[0]), packed
         return op
 
-    async def _write(self, encoded: bytes, inputs: Inputs) -> Answer:
+    async def _write(self, encoded: bytes, inputs: Inputs) -> Response:
         index, outcome = await self._node.write(encoded, inputs["timeout_s"])
         try:
             index_of(index, outcome)
@@ -235,7 +235,7 @@ class KvRoutes:
                     rows = await asyncio.gather(*(self._node.get(*one[:2]) for one in conditions))
             raise explained(error, conditions, rows) from None
         headers = {"ETag": f'"{index}"', "X-Neumann-Index": str(index)}
-        return Answer(b'{"revision": %d}\n' % index, headers=headers)
+        return Response(b'{"revision": %d}\n' % index, headers=headers)
 
     def _index_header(self, revision: int = 0) -> dict[str, str]:
         """The index that this node has applied, or `revision` if that is newer: the leader may have

@@ -133,7 +133,7 @@ def _shared_responses() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _error() -> Schema:
-    """The body that http.error_answer makes; /health adds a key to it."""
+    """The body that http.error_response makes; /health adds a key to it."""
     return {
         "type": "object",
         "required": ["error", "code", "remedy"],

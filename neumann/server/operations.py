@@ -7,7 +7,7 @@ from functools import wraps
 from neumann.node.admin import OPERATIONS, Operation
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
-from neumann.server.http import Answer, answer
+from neumann.server.http import Response, answer
 from neumann.server.request import Request
 from neumann.server.routes import Route, route
 
@@ -18,7 +18,7 @@ def _route(operation: Operation) -> Route:
     assert declared is not None
 
     @wraps(declared, assigned=("__name__", "__doc__"))
-    async def handle(owner: OperationRoutes, request: Request, inputs: Inputs) -> Answer:
+    async def handle(owner: OperationRoutes, request: Request, inputs: Inputs) -> Response:
         result = await owner.node.admin.run(operation.name, **inputs)
         return answer(result, status=202 if operation.background and not inputs.get("wait") else 200)
 

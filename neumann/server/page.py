@@ -11,7 +11,7 @@ from hashlib import sha256
 from importlib.resources import files
 
 from neumann.node.inputs import Inputs
-from neumann.server.http import Answer
+from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
@@ -32,10 +32,10 @@ class PageRoutes:
         )
 
     @route("GET", "/", "anybody", answers=HTML)
-    async def get_page(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_page(self, request: Request, inputs: Inputs) -> Response:
         """The web console: status, recovery timeline, backups and a read-only view of the data."""
         headers = {"Content-Security-Policy": self._policy}
-        return Answer(self._document, "text/html; charset=utf-8", headers=headers)
+        return Response(self._document, "text/html; charset=utf-8", headers=headers)
 
 
 def _read(name: str) -> str:

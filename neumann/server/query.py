@@ -16,7 +16,7 @@ from neumann.format import values
 from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
 from neumann.node.node import Node
 from neumann.query.statement import QueryResult
-from neumann.server.http import Answer
+from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
 
@@ -45,11 +45,11 @@ class QueryRoutes:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._lane = node.env.lane("query-json")
+        self._io_thread = node.env.io_thread("query-json")
 
     async def close(self) -> None:
         """End the thread."""
-        self._lane.close()
+        self._io_thread.close()
 
     @route(
         "POST",
@@ -64,7 +64,7 @@ class QueryRoutes:
             _TIMEOUT,
         ],
     )
-    async def post_query(self, request: Request, inputs: Inputs) -> Answer:
+    async def post_query(self, request: Request, inputs: Inputs) -> Response:
         """Run one SQL statement over all tables."""
         work = self._node.query(
             inputs["sql"],
@@ -74,9 +74,9 @@ class QueryRoutes:
             timeout_s=inputs["timeout_s"] or self._node.config.limits.query_timeout_s,
         )
         result = await while_connected(request, work)
-        text: str = await self._lane.run(lambda: _json(result))
+        text: str = await self._io_thread.run(lambda: _json(result))
         headers = {"X-Neumann-Index": str(result.index)}
-        return Answer(text.encode(), "application/json; charset=utf-8", headers=headers)
+        return Response(text.encode(), "application/json; charset=utf-8", headers=headers)
 
 
 def _json(result: QueryResult) -> str:

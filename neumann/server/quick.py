@@ -22,7 +22,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from neumann.server import connections
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
-from neumann.server.http import Answer
+from neumann.server.http import Response
 from neumann.server.request import InParts, Request
 
 _LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[\w/.~!$&'()*+,;=:@%?-]*) HTTP/1\.1\r\n", re.ASCII)
@@ -72,7 +72,7 @@ class QuickServer:
         self.living: set[QuickConnection] = set()
         self._common_lines = _lines(dispatch.common_headers)
 
-    def serialize(self, answer: Answer) -> bytes:
+    def serialize(self, answer: Response) -> bytes:
         """The bytes that aiohttp would send."""
         common = self.dispatch.common_headers
         if common.keys().isdisjoint(answer.headers):
@@ -138,7 +138,7 @@ class QuickConnection(asyncio.Protocol):
     async def _answer(self, request: Request, data: bytes) -> None:
         dispatch = self._server.dispatch
         try:
-            answer = cast(Answer, await dispatch.answer(request))
+            answer = cast(Response, await dispatch.answer(request))
         except InParts:
             self.task = None
             self._hand_over(data + self._later)

@@ -44,7 +44,7 @@ class Reload:
         node.admin.status_parts.append(self.access.status)
         self._node = node
         self._settings = settings
-        self._lane = node.env.lane("reload")
+        self._io_thread = node.env.io_thread("reload")
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -66,7 +66,7 @@ class Reload:
         if settings is None:
             raise RefusedByState("this node has no configuration that could be read again")
         async with self._lock:
-            found, loaded = await self._lane.run(partial(self._changes, settings))
+            found, loaded = await self._io_thread.run(partial(self._changes, settings))
             self._node.take_config(found.config)
             self.access.use(loaded)
             settings.begin_log(found.config)
@@ -116,7 +116,7 @@ class Reload:
         """Wait for reloads that are under way, then end the thread."""
         if self._tasks:
             await asyncio.wait(self._tasks)
-        self._lane.close()
+        self._io_thread.close()
 
 
 def _facts(change: SettingChange) -> dict[str, object]:

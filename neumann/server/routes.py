@@ -29,13 +29,13 @@ from neumann.config import LimitsConfig
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.node.inputs import Input, Inputs, Schema, check_map, nearest
-from neumann.server.http import Answer
+from neumann.server.http import Response
 from neumann.server.request import Request
 
 _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
-Reply = Answer | web.StreamResponse
+Reply = Response | web.StreamResponse
 """aiohttp's responses are for responses in parts: see Request.in_parts."""
 _Handler = Callable[[Any, Any, Inputs], Awaitable[Reply]]
 

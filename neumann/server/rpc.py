@@ -34,16 +34,16 @@ from neumann.errors import (
 )
 from neumann.format import limits, rpc
 from neumann.format.command import SEPARATOR, with_session
+from neumann.node.fencing import BESIDE
 from neumann.node.forwarding import FORWARDED_WRITE
-from neumann.node.lines import BESIDE
 from neumann.node.node import Node
-from neumann.replica.answers import Version
 from neumann.replica.changes import Page
 from neumann.replica.reader import READ_INDEX
+from neumann.replica.responses import Version
 from neumann.server.access import (
     ADMINISTRATIVE,
+    ANONYMOUS,
     METHODS,
-    NOBODY,
     OWNER,
     Access,
     host_of,
@@ -114,7 +114,7 @@ class RpcServer:
             return rpc.pack((rpc.ANSWER, call_id, None, result))
         if result is not self._last_page[0]:
             self._last_page = result, rpc.pack(result)
-        return rpc.answer_with(call_id, self._last_page[1])
+        return rpc.response_with(call_id, self._last_page[1])
 
     def _reauthorize(self) -> None:
         for connection in list(self.connections):
@@ -148,7 +148,7 @@ class _Connection(asyncio.Protocol):
         self._message_bytes = 0
         self._is_spare = False
         self._name = self._token = self._host = ""
-        self._caller = NOBODY
+        self._caller = ANONYMOUS
         self._methods: frozenset[str] | None = None  # None: all
         self._silence: asyncio.TimerHandle | None = None
         self._answers: list[tuple[int, int, object, object]] = []

@@ -13,13 +13,13 @@ from functools import partial
 
 from aiohttp import web
 
-from neumann.env.interfaces import Lane, ReadableFile
+from neumann.env.interfaces import IoThread, ReadableFile
 from neumann.errors import BadInput, Corrupt
 from neumann.node import published
 from neumann.node.admin import OPERATIONS
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
-from neumann.server.http import error_answer
+from neumann.server.http import error_response
 from neumann.server.request import GeneralRequest, Request
 from neumann.server.routes import BYTES, Header, Reply, route
 
@@ -35,11 +35,11 @@ class SnapshotRoutes:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._lane: Lane = node.env.lane("snapshots")
+        self._io_thread: IoThread = node.env.io_thread("snapshots")
 
     async def close(self) -> None:
         """End the thread that reads files."""
-        self._lane.close()
+        self._io_thread.close()
 
     @route(
         "GET",
@@ -53,19 +53,19 @@ class SnapshotRoutes:
         """The bytes of its manifest or of one of its tables; accepts a Range."""
         streamed = request.in_parts()
         disk, directory = self._node.env.disk, self._node.paths.snapshots
-        opened, size = await self._lane.run(
+        opened, size = await self._io_thread.run(
             partial(published.open_file, disk, directory, inputs["id"], inputs["name"])
         )
         try:
             return await self._send(streamed, opened, size)
         finally:
-            await self._lane.run(opened.close)
+            await self._io_thread.run(opened.close)
 
     async def _send(self, request: GeneralRequest, file: ReadableFile, size: int) -> Reply:
         asked = _requested_range(request, size)
         headers = {"Accept-Ranges": "bytes"}
         if asked is not None and not asked:
-            refused = error_answer(BadInput(f"Range: the file has {size} bytes"), status=_NOT_SATISFIABLE)
+            refused = error_response(BadInput(f"Range: the file has {size} bytes"), status=_NOT_SATISFIABLE)
             refused.headers["Content-Range"] = f"bytes */{size}"
             return refused
         if asked is not None:
@@ -87,7 +87,7 @@ class SnapshotRoutes:
         try:
             for offset in range(wanted.start, wanted.stop, _CHUNK_BYTES):
                 length = min(_CHUNK_BYTES, wanted.stop - offset)
-                data: bytes = await self._lane.run(partial(file.pread, length, offset))
+                data: bytes = await self._io_thread.run(partial(file.pread, length, offset))
                 if len(data) < length:
                     raise Corrupt(f"the file ends at {offset + len(data)}, before {wanted.stop}")
                 await response.write(data)

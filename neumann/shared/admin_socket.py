@@ -24,7 +24,7 @@ async def serve_admin_socket(server: Running) -> None:
         while True:
             first, _ = await loop.sock_accept(listening)
             try:
-                await node.host.lane.run(_import_server)
+                await node.host.io_thread.run(_import_server)
                 break
             except ModuleNotFoundError as error:
                 with first, contextlib.suppress(OSError, TimeoutError):  # the command has gone

@@ -19,7 +19,7 @@ from neumann.config import Config
 from neumann.embedded import explain_lock
 from neumann.env import daemon, local
 from neumann.env.attachment import FAILED, READY, STARTING, WAITING
-from neumann.env.lane import RealLane
+from neumann.env.io_thread import RealIoThread
 from neumann.errors import (
     InUse,
     NeumannError,
@@ -66,7 +66,7 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         if not await _run(config, applications, heartbeat):
             if not restore_if_missing:
                 raise _empty_beside_backups(config)
-            await _unless_stopped(applications, RealLane("restore").run(partial(_restore, config)))
+            await _unless_stopped(applications, RealIoThread("restore").run(partial(_restore, config)))
             if not await _run(config, applications, heartbeat):
                 raise _empty_beside_backups(config)
     except Exception as error:

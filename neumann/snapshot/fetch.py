@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from neumann.env.files import write_again
-from neumann.env.interfaces import Disk, Lane, Net
+from neumann.env.interfaces import Disk, IoThread, Net
 from neumann.errors import Corrupt, OutcomeUnknown, Unavailable
 from neumann.format import names
 
@@ -37,14 +37,16 @@ class Part(NamedTuple):
     verify: Callable[[str], None]
 
 
-async def fetch_part(net: Net, address: str, disk: Disk, lane: Lane, part: Part) -> AsyncIterator[int]:
+async def fetch_part(
+    net: Net, address: str, disk: Disk, io_thread: IoThread, part: Part
+) -> AsyncIterator[int]:
     """Fetch the file; yields the size of each chunk. Unavailable or OutcomeUnknown: what has arrived is kept.
     Corrupt: the peer does not send the requested file."""
     building = part.path + names.TEMPORARY
-    offset = await lane.run(partial(_begin, disk, building, part.bytes))
+    offset = await io_thread.run(partial(_begin, disk, building, part.bytes))
     step = CHUNK_BYTES * _CHUNKS_AT_ONCE
     for start in range(0, offset, step):
-        await lane.run(partial(_again, disk, building, start, min(offset, start + step)))
+        await io_thread.run(partial(_again, disk, building, start, min(offset, start + step)))
     is_short = False
     while not is_short and (part.bytes is None or offset < part.bytes):
         end = offset + step
@@ -61,10 +63,10 @@ async def fetch_part(net: Net, address: str, disk: Disk, lane: Lane, part: Part)
         is_short = len(data) < end - offset
         if is_short and part.bytes is not None:
             raise Corrupt(f"{address} sent {len(data)} bytes of {part.path} where {end - offset} were due")
-        await lane.run(partial(_append, disk, building, data, offset))
+        await io_thread.run(partial(_append, disk, building, data, offset))
         offset += len(data)
         yield len(data)
-    await lane.run(partial(_finish, disk, building, part))
+    await io_thread.run(partial(_finish, disk, building, part))
 
 
 async def call(net: Net, address: str, method: str, params: list[object]) -> Any:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from neumann.env.files import link_over, read_file, write_durable
-from neumann.env.interfaces import Disk, Lane, Net
+from neumann.env.interfaces import Disk, IoThread, Net
 from neumann.errors import Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names
@@ -51,7 +51,7 @@ async def fetch(
     address: str,
     offer: SnapshotOffer | None,
     disk: Disk,
-    lane: Lane,
+    io_thread: IoThread,
     paths: Paths,
     progress: Progress | None = None,
     reuse: Sequence[str] = (),
@@ -65,22 +65,22 @@ async def fetch(
     described = await call(net, address, "snapshot.describe", [wanted])
     manifest, tables, segments = _understand(described, offer, address)
     scratch = scratch_directory(paths)
-    await lane.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
-    missing = await lane.run(partial(_reuse, disk, scratch, (paths.store, *reuse), manifest.tables))
+    await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
+    missing = await io_thread.run(partial(_reuse, disk, scratch, (paths.store, *reuse), manifest.tables))
     parts = [_table_part(disk, scratch, manifest, ref, tables.get(ref.name, 0)) for ref in missing]
     for name, size in segments:
         path = f"{scratch}/{names.WAL}/{name}"
-        if not await lane.run(partial(disk.exists, path)):
+        if not await io_thread.run(partial(disk.exists, path)):
             parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
     total = sum(part.bytes or 0 for part in parts)
     done = 0
     for part in parts:
-        async for size in fetch_part(net, address, disk, lane, part):
+        async for size in fetch_part(net, address, disk, io_thread, part):
             done += size
             if progress is not None:
                 progress(done, total)
     ordered = tuple(sorted(name for name, _ in segments))
-    await lane.run(partial(_check_chain, disk, scratch, manifest, ordered))
+    await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
     return FetchedSnapshot(manifest, ordered, done)
 
 
@@ -189,18 +189,18 @@ def _table_part(disk: Disk, scratch: str, manifest: Manifest, ref: TableRef, siz
 
 
 async def fetch_segment(
-    net: Net, address: str, disk: Disk, lane: Lane, path: str, name: str, size: int
+    net: Net, address: str, disk: Disk, io_thread: IoThread, path: str, name: str, size: int
 ) -> None:
     """Fetch one sealed segment of a peer's log to `path`; every byte is verified. Corrupt or Unavailable."""
     part = Part("segment.read", [name], size, path, partial(_check_segment, disk))
-    async for _ in fetch_part(net, address, disk, lane, part):
+    async for _ in fetch_part(net, address, disk, io_thread, part):
         pass
 
 
 def _check_segment(disk: Disk, path: str) -> None:
     found = scan_segment(read_file(disk, path), path, bodies=True)
     if found.end is not End.SEALED:
-        raise Corrupt(found.damage)
+        raise Corrupt(found.corruption)
 
 
 def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence[str]) -> None:
@@ -210,7 +210,7 @@ def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence
         path = f"{scratch}/{names.WAL}/{name}"
         found = scan_segment(read_file(disk, path), path, bodies=True)
         if found.end is not End.SEALED:
-            raise Corrupt(found.damage)
+            raise Corrupt(found.corruption)
         if found.header.cluster_id != manifest.history.cluster_id:
             raise Corrupt(f"{path}: a segment of another cluster")
         if last is not None and found.header.previous != last:

@@ -22,7 +22,7 @@ def summary(published: Published) -> dict[str, object]:
         "complete": published.complete,
         "asked": published.asked,
     }
-    return line | {"damage": published.damage} if published.damage else line
+    return line | {"damage": published.corruption} if published.corruption else line
 
 
 def detail(published: Published) -> dict[str, object]:

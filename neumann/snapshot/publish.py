@@ -39,7 +39,7 @@ class Published(NamedTuple):
     """A snapshot in some directory.
 
     `complete`: its manifest is readable, and every table is there. `manifest` is None if it is not readable;
-    then `time_ns` is 0, and `damage` gives the reason. `bytes` is the size of the files that are there.
+    then `time_ns` is 0, and `corruption` gives the reason. `bytes` is the size of the files that are there.
     """
 
     id: str
@@ -51,7 +51,7 @@ class Published(NamedTuple):
     complete: bool
     asked: bool
     manifest: Manifest | None
-    damage: str = ""
+    corruption: str = ""
 
 
 def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False) -> str:
@@ -60,7 +60,7 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
     final = f"{paths.snapshots}/{snapshot_id}"
     disk.make_dirs(paths.snapshots)
     if _is_there(disk, final, manifest):
-        _mend(disk, paths, manifest)
+        _repair_file(disk, paths, manifest)
         if asked and not disk.exists(f"{final}/{ASKED}"):
             write_new(disk, f"{final}/{ASKED}", b"")
             disk.sync_dir(final)
@@ -159,7 +159,7 @@ def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     if not _is_there(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
         publish(disk, paths, manifest)
         return 1 + len(manifest.tables)
-    missing = _mend(disk, paths, manifest)
+    missing = _repair_file(disk, paths, manifest)
     _point_latest(disk, paths)
     return missing
 
@@ -183,7 +183,7 @@ def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
     return False
 
 
-def _mend(disk: Disk, paths: Paths, manifest: Manifest) -> int:
+def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     """Restore missing tables (as links) and a missing manifest in the snapshot's directory."""
     directory = f"{paths.snapshots}/{manifest.snapshot_id}"
     missing = 0
@@ -286,14 +286,14 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
         data = read_file(disk, f"{path}/{names.MANIFEST}")
         manifest = manifest_format.decode(data, f"{path}/{names.MANIFEST}")
     except (FileNotFoundError, NotADirectoryError, Corrupt, FormatTooNew) as error:
-        damage = str(error)
+        corruption = str(error)
         if isinstance(error, OSError):
-            damage = (
+            corruption = (
                 "its manifest is missing" if isinstance(error, FileNotFoundError) else "is not a directory"
             )
         index, term = names.parse_snapshot(posixpath.basename(path)) or (0, 0)
         return Published(
-            names.snapshot_name(index, term), index, term, 0, path, size, False, asked, None, damage
+            names.snapshot_name(index, term), index, term, 0, path, size, False, asked, None, corruption
         )
     absent = {names.table_name(ref.digest) for ref in manifest.tables} - present
     for name in absent & pooled:
@@ -301,7 +301,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
             size += disk.stat(f"{pool}/{name}").size_bytes
             present.add(name)
     missing = absent - present
-    damage = f"{len(missing)} of its {len(manifest.tables)} table files are missing" if missing else ""
+    corruption = f"{len(missing)} of its {len(manifest.tables)} table files are missing" if missing else ""
     return Published(
         manifest.snapshot_id,
         manifest.point.index,
@@ -312,7 +312,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
         not missing,
         asked,
         manifest,
-        damage,
+        corruption,
     )
 
 

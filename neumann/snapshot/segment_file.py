@@ -15,7 +15,7 @@ from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import segment as segment_format
 from neumann.format import special as special_format
-from neumann.format.frame import HEADER_BYTES, Frame, FrameDamaged, FrameHeader, Kind
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.ids import Configuration, LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
@@ -59,7 +59,7 @@ class SegmentScan(NamedTuple):
 
     `last` is the end of the last good frame, or the header's previous point if there is none. `entries`
     counts client entries. The times are 0 without frames. `ended_ns` is the time at which the timeline ended,
-    None if it did not end here. `damage` describes the problem, with file, offset and
+    None if it did not end here. `corruption` describes the problem, with file, offset and
     index; it is "" for a sealed segment.
     """
 
@@ -69,7 +69,7 @@ class SegmentScan(NamedTuple):
     last_time_ns: int
     entries: int
     end: End
-    damage: str
+    corruption: str
     points: tuple[RestorePoint, ...]
     ended_ns: int | None
     seal: Seal | None
@@ -89,13 +89,13 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
     last = segment.point(len(frames))
     place = f"{where}, offset {segment.end_bytes}, index {last.index + 1}"
     if found.bytes_after:
-        end, damage = End.BROKEN, f"{place}: {found.why}"
+        end, corruption = End.BROKEN, f"{place}: {found.why}"
     elif segment.closed:
-        end, damage = End.SEALED, ""
+        end, corruption = End.SEALED, ""
     elif len(data) > segment.end_bytes or may_be_open:
-        end, damage = End.OPEN, f"{place}: zeros to the end, the segment is still open"
+        end, corruption = End.OPEN, f"{place}: zeros to the end, the segment is still open"
     else:
-        end, damage = End.BROKEN, f"{place}: it ends here and is not sealed, so it is a part of a file"
+        end, corruption = End.BROKEN, f"{place}: it ends here and is not sealed, so it is a part of a file"
     return SegmentScan(
         header,
         last,
@@ -103,7 +103,7 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         frames[-1].time_ns if frames else 0,
         sum(f.last_index - f.first_index + 1 for f in frames if f.kind is Kind.DATA),
         end,
-        damage,
+        corruption,
         tuple(_restore_points(data, frames)),
         next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
         seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
@@ -115,7 +115,7 @@ def seal_frame(end: bytes) -> Frame | None:
     for offset in range(len(end) - HEADER_BYTES - 1, -1, -1):
         body_bytes = int.from_bytes(end[offset + 12 : offset + 16], "little")
         if offset + HEADER_BYTES + body_bytes == len(end):
-            with contextlib.suppress(FrameDamaged):
+            with contextlib.suppress(CorruptFrame):
                 frame = frame_format.decode(end, offset)
                 return frame if frame.header.kind is Kind.MARKER else None
     return None
@@ -130,7 +130,7 @@ def seal_in(end: bytes) -> Seal | None:
     return Seal(frame.header.last_index, time_ns, marker.clock_ns, marker.time_error_ns(time_ns))
 
 
-class Whole(NamedTuple):
+class IntactPrefix(NamedTuple):
     """The good frames at the start of a file. `bytes`: their size with the header. `sealed`: by a seal."""
 
     header: SegmentHeader
@@ -139,12 +139,12 @@ class Whole(NamedTuple):
     sealed: bool
 
 
-def whole_frames(data: bytes, where: str) -> Whole:
+def intact_frames(data: bytes, where: str) -> IntactPrefix:
     """The good part of a segment file that may be cut short or still being written; checks every byte.
     Corrupt or FormatTooNew if not even its header is readable."""
     header = segment_format.decode_header(data, where)
     segment = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES).segment
-    return Whole(header, segment.point(len(segment.lasts)), segment.end_bytes, segment.closed)
+    return IntactPrefix(header, segment.point(len(segment.lasts)), segment.end_bytes, segment.closed)
 
 
 def headers_of(data: bytes, where: str) -> list[FrameHeader]:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from neumann.env import Disk, Jobs, Lane
+from neumann.env import Disk, IoThread, Jobs
 from neumann.env.files import is_full, remove_temporaries
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
@@ -57,7 +57,7 @@ class Owner(Protocol):
         """Digests of tables that stay, although no manifest of the store names them."""
         ...
 
-    async def mend(self, error: Corrupt) -> bool:
+    async def repair_file(self, error: Corrupt) -> bool:
         """True once the corrupt file that the error names has been replaced by a good one."""
         ...
 
@@ -86,10 +86,10 @@ class _Merge(NamedTuple):
 class Checkpointer:
     """One for each LsmTree. Work that is submitted before `start` has cleaned up waits until then."""
 
-    def __init__(self, disk: Disk, jobs: Jobs, lane: Lane, store: LsmTree, owner: Owner) -> None:
+    def __init__(self, disk: Disk, jobs: Jobs, io_thread: IoThread, store: LsmTree, owner: Owner) -> None:
         self._disk = disk
         self._jobs = jobs
-        self._lane = lane
+        self._io_thread = io_thread
         self._store = store
         self._owner = owner
         self._waiting: deque[_Work] = deque()
@@ -114,7 +114,7 @@ class Checkpointer:
 
     async def start(self) -> None:
         """Remove what a crash left, and continue the compaction that is in progress."""
-        await self._lane.run(partial(self._clear_away, self._owner.pinned()))
+        await self._io_thread.run(partial(self._clear_away, self._owner.pinned()))
         self._cleared.set()
         self._begin_merge()
 
@@ -157,7 +157,7 @@ class Checkpointer:
                 disk.unlink(posixpath.join(directory, names.table_name(digest)))
             return True
 
-        return bool(await self._lane.run(unlink))
+        return bool(await self._io_thread.run(unlink))
 
     async def drain(self) -> None:
         """Wait until every submitted snapshot is made, or the pipeline has failed."""
@@ -277,9 +277,9 @@ class Checkpointer:
                     raise
                 await asyncio.sleep(RETRY_S)
             except Corrupt as error:
-                damaged = error.detail.get("path")
-                attempts[damaged] += 1
-                if attempts[damaged] == ATTEMPTS_MAX or not await self._owner.mend(error):
+                corrupt = error.detail.get("path")
+                attempts[corrupt] += 1
+                if attempts[corrupt] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
                     raise
             else:
                 return TableRef(*fields) if fields else None
@@ -290,9 +290,9 @@ class Checkpointer:
         is_repaired = False
         while True:
             try:
-                return await self._lane.run(work)
+                return await self._io_thread.run(work)
             except Corrupt as error:
-                if is_repaired or not await self._owner.mend(error):
+                if is_repaired or not await self._owner.repair_file(error):
                     raise
                 is_repaired = True
             except OSError as error:

@@ -21,7 +21,7 @@ from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.manifest import TableRef
 from neumann.machine.apply import Rows, derive_rows
 from neumann.store.memtable import sorted_runs
-from neumann.store.merge import BLOCKS_AT_ONCE, without_tombstones
+from neumann.store.merge import BLOCKS_PER_READ, without_tombstones
 from neumann.store.merge import merge as merge_runs
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_runs
@@ -89,7 +89,7 @@ def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
             if not disk.exists(path):
                 raise Corrupt(f"{path} is missing, and a compaction needs it", detail={"path": path})
             tables.append(Table(disk, path, None))
-        sources = [table.chunks(blocks_at_once=BLOCKS_AT_ONCE) for table in tables]
+        sources = [table.chunks(blocks_per_read=BLOCKS_PER_READ) for table in tables]
         runs = merge_runs(sources, drop_tombstones=params["drop_tombstones"])
         return write_runs(disk, directory, runs, params["block_bytes"], "merge")
 

@@ -17,7 +17,7 @@ from operator import eq, itemgetter, ne
 
 from neumann.format.table import NO_ROWS, Columns, concatenate
 
-BLOCKS_AT_ONCE = 4
+BLOCKS_PER_READ = 4
 """How many blocks of each source a merge of whole tables reads at once."""
 
 

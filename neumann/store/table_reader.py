@@ -108,17 +108,17 @@ class Table:
         return _find(rows, key)
 
     def chunks(
-        self, start: str = "", stop: str | None = None, reverse: bool = False, blocks_at_once: int = 1
+        self, start: str = "", stop: str | None = None, reverse: bool = False, blocks_per_read: int = 1
     ) -> Iterator[Columns]:
         """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
         runs themselves descend. Blocks that this reads do not displace others in the cache."""
-        assert blocks_at_once > 0
+        assert blocks_per_read > 0
         if start > self._index.last_key:
             return
         first = max(bisect_right(self._first_keys, start) - 1, 0)
         end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
-        for number in range(first, end, blocks_at_once):
-            low, high = number, min(number + blocks_at_once, end)
+        for number in range(first, end, blocks_per_read):
+            low, high = number, min(number + blocks_per_read, end)
             if reverse:
                 low, high = first + end - high, first + end - low
             rows = self._run(low, high)
@@ -191,7 +191,7 @@ class Table:
 
     def _check_filter(self, number: int, prints: bytes) -> None:
         if self._read_filter(number) != prints:
-            where = f"{self.path}, offset {self._index.filter_place(number)[0]}"
+            where = f"{self.path}, offset {self._index.filter_extent(number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
     def _load_prints(self, number: int) -> str:
@@ -205,7 +205,7 @@ class Table:
         return parts[number - first]
 
     def _read_filter(self, number: int) -> bytes:
-        offset, size = self._index.filter_place(number)
+        offset, size = self._index.filter_extent(number)
         try:
             return table_format.decode_filter(self._piece(size, offset), f"{self.path}, offset {offset}")
         except Corrupt as error:

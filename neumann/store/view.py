@@ -17,7 +17,7 @@ from neumann.format.command import prefix_end, row_key, split_row_key, table_end
 from neumann.format.table import Columns, Version, content_bytes, print_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, sorted_columns
-from neumann.store.merge import BLOCKS_AT_ONCE, merge, without_tombstones
+from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
 from neumann.store.table_reader import Table
 
 _MEMTABLE_RUN_ROWS = 512
@@ -86,9 +86,9 @@ class View:
         """
         assert limit is None or limit >= 0
         value_bytes = 0
-        blocks_at_once = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_AT_ONCE
+        blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
         found: list[tuple[str, Version]] = []
-        for run in self._runs(start, stop, reverse, blocks_at_once):
+        for run in self._runs(start, stop, reverse, blocks_per_read):
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = list(zip(run.keys, versions, strict=True))
             found.extend(reversed(rows) if reverse else rows)
@@ -106,7 +106,7 @@ class View:
         stop: str | None = None,
         *,
         reverse: bool = False,
-        blocks_at_once: int = BLOCKS_AT_ONCE,
+        blocks_per_read: int = BLOCKS_PER_READ,
     ) -> Iterator[Columns]:
         """The live rows of [start, stop) in runs of columns, for callers that read all rows or stop by
         themselves.
@@ -114,7 +114,7 @@ class View:
         Each run ascends; in reverse the runs themselves descend. By default it reads as many blocks at once
         as a merge.
         """
-        return self._runs(start, stop, reverse, blocks_at_once)
+        return self._runs(start, stop, reverse, blocks_per_read)
 
     def tables(self) -> list[str]:
         """Names of the tables that hold a live row, in order; costs one seek for each table."""
@@ -148,26 +148,26 @@ class View:
             return self._newest_columns
         return sorted_columns(self._newest, [key for key in self._newest if start <= key < stop])
 
-    def _runs(self, start: str, stop: str | None, reverse: bool, blocks_at_once: int) -> Iterator[Columns]:
+    def _runs(self, start: str, stop: str | None, reverse: bool, blocks_per_read: int) -> Iterator[Columns]:
         memtables = (self._newest_between(start, stop), *(frozen.columns for frozen in self._frozen))
         sources = [_memtable_runs(rows, start, stop, reverse) for rows in memtables if rows.keys]
         skipping = self._skipping
         if skipping is None:
-            sources += [table.chunks(start, stop, reverse, blocks_at_once) for table in self._tables]
+            sources += [table.chunks(start, stop, reverse, blocks_per_read) for table in self._tables]
             return merge(sources, drop_tombstones=True, reverse=reverse)
         deleted = sorted(known for known in skipping.known if known.stop > start)
         for table, end in zip(self._tables, skipping.table_ends, strict=True):
             parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
-            sources.append(_table_runs(table, parts, reverse, blocks_at_once))
+            sources.append(_table_runs(table, parts, reverse, blocks_per_read))
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
         return _live_runs(runs, start, stop, reverse, skipping)
 
 
 def _table_runs(
-    table: Table, parts: list[tuple[str, str | None]], reverse: bool, blocks_at_once: int
+    table: Table, parts: list[tuple[str, str | None]], reverse: bool, blocks_per_read: int
 ) -> Iterator[Columns]:
     for start, stop in reversed(parts) if reverse else parts:
-        yield from table.chunks(start, stop, reverse, blocks_at_once)
+        yield from table.chunks(start, stop, reverse, blocks_per_read)
 
 
 def _live_runs(

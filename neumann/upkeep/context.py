@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from neumann.config import Config
-from neumann.env import Env, Lane
+from neumann.env import Env, IoThread
 from neumann.errors import DiskFull, NeumannError, Unavailable
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Incarnation
@@ -28,15 +28,15 @@ from neumann.upkeep.metrics import Metrics
 from neumann.wal import Log, Synced
 
 
-class Lanes(NamedTuple):
+class IoThreads(NamedTuple):
     """The replica's worker threads. Only `wal` writes the log and the vote. Only `io` writes manifests and
     published snapshots."""
 
-    wal: Lane
-    io: Lane
-    read: Lane
-    send: Lane
-    mark: Lane
+    wal: IoThread
+    io: IoThread
+    read: IoThread
+    send: IoThread
+    mark: IoThread
 
 
 class Context(ABC):
@@ -47,7 +47,7 @@ class Context(ABC):
     paths: Paths
     identity: Identity
     metrics: Metrics
-    lanes: Lanes
+    io_threads: IoThreads
     raft: Raft
     wal: Log
     store: LsmTree
@@ -72,12 +72,12 @@ class Context(ABC):
 
     @property
     @abstractmethod
-    def stood_still(self) -> bool:
+    def has_stalled(self) -> bool:
         """Whether this process was suspended for an election timeout and a second, and has not acted on it
         yet. Others may have decided in the meantime, so a leader creates no frame before it has stepped
         down."""
 
-    def line_error(self) -> NeumannError | None:
+    def timeline_error(self) -> NeumannError | None:
         """Why this line of history takes no writes and confirms no reads any more; None while it lives."""
         ended = self.state.ended
         if ended is None:

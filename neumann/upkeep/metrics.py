@@ -75,7 +75,7 @@ class Metrics:
         self.rejected_last_ns: dict[str, int] = {}
         """Reason -> monotonic time of the last refusal."""
 
-    def count_damage(self, kind: str, outcome: str) -> None:
+    def count_corruption(self, kind: str, outcome: str) -> None:
         """Count a corrupt file by its kind and the outcome: repaired, dropped and so on."""
         self.corruption[kind, outcome] += 1
 

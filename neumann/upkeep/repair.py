@@ -10,7 +10,7 @@ from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from neumann.env import Disk, Env, Lane
+from neumann.env import Disk, Env, IoThread
 from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, NeumannError, NotFound, StorageFailed, Unavailable
 from neumann.format import names
@@ -39,7 +39,8 @@ class Repair:
 
     - A copy is checked completely, in scratch/, before a durable rename puts it in place of the corrupt
       file. Then published snapshots are linked to it, and open tables read from it.
-    - Code that finds corruption (a read, a merge, the scrub) calls `mend`, and continues if it returns True.
+    - Code that finds corruption (a read, a merge, the scrub) calls `repair_file`, and continues if it returns
+    True.
     - One repair runs for each file at a time, with one line in the log.
     - If no member has a good copy, nothing changes, the corruption is not served, and the next read or scrub
       tries again. upkeep/scrub.py decides about files that no member has and this node does not need.
@@ -52,7 +53,7 @@ class Repair:
 
     def __init__(self, env: Env, paths: Paths, metrics: Metrics, peers: Sequence[str]) -> None:
         self._env = env
-        self._lane = env.lane("repair")
+        self._io_thread = env.io_thread("repair")
         self._paths = paths
         self._metrics = metrics
         self._peers = peers
@@ -67,19 +68,19 @@ class Repair:
     def _reopen(self, digest: bytes) -> None:
         """Read from the new file of this table: the old one was replaced."""
 
-    async def mend(self, error: Corrupt) -> bool:
+    async def repair_file(self, error: Corrupt) -> bool:
         """Repair the file that the error names in its detail. True if a good copy has replaced it."""
         return await self.attempt(error) is RepairResult.REPAIRED
 
     async def attempt(self, error: Corrupt) -> RepairResult:
         """The same with the full result. Raises Unavailable if the node stops first."""
-        file = _damaged_file(self._paths, error)
+        file = _corrupt_file(self._paths, error)
         if file is None or self._stopped or not self._is_needed(file):
             return RepairResult.LATER
         task = self._running.get(file.path)
         if task is None:
-            mending = self._mend(file, error.message)
-            task = self._running[file.path] = asyncio.get_running_loop().create_task(mending)
+            repairing = self._repair_file(file, error.message)
+            task = self._running[file.path] = asyncio.get_running_loop().create_task(repairing)
             task.add_done_callback(lambda _: self._running.pop(file.path, None))
         await asyncio.wait([task])
         if task.cancelled():
@@ -89,17 +90,17 @@ class Repair:
     async def read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
         """Return what `read` returns. If it finds corruption, repair that and read again, once for each
         file."""
-        mended: set[object] = set()
+        repaired: set[object] = set()
         while True:
             try:
                 return await read()
             except Corrupt as error:
                 path = error.detail.get("path")
-                if path in mended or not await self.mend(error):
+                if path in repaired or not await self.repair_file(error):
                     raise Corrupt(error.message, remedy=REMEDY, detail=error.detail) from error
-                mended.add(path)
+                repaired.add(path)
 
-    def submit(self, lane: Lane, work: Callable[[], Any], done: DoneCallback) -> None:
+    def submit(self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback) -> None:
         """`lane.submit(work, done)`. If `work` finds corruption, repair that and submit again, once for each
         file.
 
@@ -109,25 +110,25 @@ class Repair:
 
         def ended(result: Any, error: BaseException | None) -> None:
             if isinstance(error, Corrupt) and not self._stopped and error.detail.get("path") not in paths:
-                task = asyncio.get_running_loop().create_task(self.mend(error))
+                task = asyncio.get_running_loop().create_task(self.repair_file(error))
                 self._waiting.add(task)
-                task.add_done_callback(partial(mended, error))
+                task.add_done_callback(partial(repaired, error))
             else:
                 done(result, error)
 
-        def mended(damage: Corrupt, task: asyncio.Task[bool]) -> None:
+        def repaired(corruption: Corrupt, task: asyncio.Task[bool]) -> None:
             self._waiting.discard(task)
             if task.cancelled():
                 done(None, _stopping())
             elif (error := task.exception()) is not None:
                 done(None, error)
             elif task.result():
-                paths.add(damage.detail.get("path"))
-                lane.submit(work, ended)
+                paths.add(corruption.detail.get("path"))
+                io_thread.submit(work, ended)
             else:
-                done(None, damage)
+                done(None, corruption)
 
-        lane.submit(work, ended)
+        io_thread.submit(work, ended)
 
     async def stop(self) -> None:
         """Cancel all repairs. Their callers get an error, and fetched files stay in scratch/."""
@@ -137,9 +138,9 @@ class Repair:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        self._lane.close()
+        self._io_thread.close()
 
-    async def _mend(self, file: _DamagedFile, what: str) -> RepairResult:
+    async def _repair_file(self, file: _CorruptFile, what: str) -> RepairResult:
         outcome, why = RepairResult.NOT_FOUND, []
         for address in self._addresses():
             try:
@@ -151,17 +152,17 @@ class Repair:
                 if not isinstance(error, NotFound):
                     outcome = RepairResult.LATER
                 continue
-            self._metrics.count_damage(file.kind, "repaired")
+            self._metrics.count_corruption(file.kind, "repaired")
             self._logged.discard(file.path)
             log.error("repaired %s with the copy from %s: %s", file.path, address, what)
             return RepairResult.REPAIRED
-        self._metrics.count_damage(file.kind, "unrepaired")
+        self._metrics.count_corruption(file.kind, "unrepaired")
         if file.path not in self._logged:
             self._logged.add(file.path)
             log.error("%s; it can't be repaired now (%s)", what, "; ".join(why) or "there is no peer")
         return outcome
 
-    async def _fetch(self, file: _DamagedFile, address: str) -> None:
+    async def _fetch(self, file: _CorruptFile, address: str) -> None:
         """Fetch and check a copy from this peer, and replace the file with it.
 
         First it asks for one byte, with a short timeout: a read, a flush or an apply may wait for this
@@ -169,19 +170,21 @@ class Repair:
         """
         disk, directory = self._env.disk, f"{self._paths.scratch}/repair"
         await self._env.net.call(address, file.method, [*file.params, 0, 1], _REACH_TIMEOUT_S)
-        await self._lane.run(partial(disk.make_dirs, directory))
+        await self._io_thread.run(partial(disk.make_dirs, directory))
         name = posixpath.basename(file.path)
         verify = partial(_check_table if file.kind == "table" else self._check_segment, disk, name)
         part = Part(file.method, file.params, None, f"{directory}/{name}", verify)
-        async for _ in fetch_part(self._env.net, address, disk, self._lane, part):
+        async for _ in fetch_part(self._env.net, address, disk, self._io_thread, part):
             pass
         replace = partial(self._replace, part.path, file.path)
         if file.kind == "table" or self.segments is None:
-            await self._lane.run(replace)
+            await self._io_thread.run(replace)
         elif self._is_needed(file):
-            await self.segments.lane.run(replace)  # if the segment is dropped now, this lane unlinks it later
+            await self.segments.io_thread.run(
+                replace
+            )  # if the segment is dropped now, this lane unlinks it later
         else:
-            await self._lane.run(partial(disk.unlink, part.path))
+            await self._io_thread.run(partial(disk.unlink, part.path))
             raise NotFound(f"{file.path} was dropped from the log concurrently")
 
     def _replace(self, source: str, target: str) -> None:
@@ -193,7 +196,7 @@ class Repair:
             publish.relink(disk, self._paths, posixpath.basename(target))
             self._reopen(digest)
 
-    def _is_needed(self, file: _DamagedFile) -> bool:
+    def _is_needed(self, file: _CorruptFile) -> bool:
         name, segments = posixpath.basename(file.path), self.segments
         return file.kind == "table" or (segments is not None and segments.is_final(name))
 
@@ -243,11 +246,12 @@ class SealedSegments:
     entries were never committed. But frames form a chain. The point where a segment ends names every frame in
     it, and the next segment begins with that point. Repair, scrub and archive check it here.
 
-    The methods change nothing, and any thread may call them. `lane` is the log's: only it changes the files.
+    The methods change nothing, and any thread may call them. `io_thread` is the log's: only it changes the
+    files.
     """
 
     def __init__(self, context: Context) -> None:
-        self.lane = context.lanes.wal
+        self.io_thread = context.io_threads.wal
         self._disk = context.env.disk
         self._wal = context.wal
         self._raft = context.raft
@@ -311,7 +315,7 @@ class SealedSegments:
         return summary
 
 
-class _DamagedFile(NamedTuple):
+class _CorruptFile(NamedTuple):
     """A corrupt file, and the call that fetches it from a peer."""
 
     kind: str
@@ -320,23 +324,23 @@ class _DamagedFile(NamedTuple):
     path: str
 
 
-def _damaged_file(paths: Paths, error: Corrupt) -> _DamagedFile | None:
+def _corrupt_file(paths: Paths, error: Corrupt) -> _CorruptFile | None:
     """The file that the error names in its detail. None for a file that is not identical on all members."""
     path = str(error.detail.get("path", ""))
     directory, name = posixpath.split(path)
     if names.parse_segment(name) is not None and directory == paths.wal:
-        return _DamagedFile("segment", "segment.read", [name], path)
+        return _CorruptFile("segment", "segment.read", [name], path)
     if names.parse_table(name) is not None and directory == paths.store:
-        return _DamagedFile("table", "table.read", [name], path)
+        return _CorruptFile("table", "table.read", [name], path)
     snapshot = posixpath.basename(directory)
     if names.parse_table(name) is not None and names.parse_snapshot(snapshot) is not None:
-        return _DamagedFile("table", "snapshot.read", [snapshot, name], path)
+        return _CorruptFile("table", "snapshot.read", [snapshot, name], path)
     return None
 
 
 def is_of_table(paths: Paths, error: Corrupt) -> bool:
     """Whether the corrupt file is a table. A peer may have it, even if this node's log is unusable."""
-    file = _damaged_file(paths, error)
+    file = _corrupt_file(paths, error)
     return file is not None and file.kind == "table"
 
 

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 FIRST_PASS_S = 60.0
 PASS_S = 3600.0
-PASS_AFTER_DAMAGE_S = 60.0
+PASS_AFTER_CORRUPTION_S = 60.0
 _STEP_BYTES = 256 * 1024
 _LISTED_MAX = 20
 DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
@@ -46,24 +46,24 @@ class Scrub:
 
     A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
     the pass. Corruption is repaired from a peer (upkeep/repair.py), and the newest manifests from memory. If
-    no member has a good copy, `DamagedFiles` removes the file if this node does not need it. It leaves files
+    no member has a good copy, `CorruptFiles` removes the file if this node does not need it. It leaves files
     that could not be read, because their content may be good.
     """
 
     def __init__(
-        self, context: Context, repair: ReplicaRepair, damaged_files: DamagedFiles, *, is_urgent: bool
+        self, context: Context, repair: ReplicaRepair, corrupt_files: CorruptFiles, *, is_urgent: bool
     ) -> None:
         self.progress = Progress()
         self._context = context
         self._disk = context.env.disk
-        self._lane = context.env.lane("scrub")
+        self._io_thread = context.env.io_thread("scrub")
         self._paths = context.paths
         self._wal = context.wal
         self._metrics = context.metrics
         self._repair = repair
         self._segments = repair.segments
-        self._damaged_files = damaged_files
-        self._snapshots = damaged_files.snapshots
+        self._corrupt_files = corrupt_files
+        self._snapshots = corrupt_files.snapshots
         self._wait_s = 0.0 if is_urgent else FIRST_PASS_S
         self._request = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -90,7 +90,7 @@ class Scrub:
         self.halt()
         if self._task is not None:
             await asyncio.wait([self._task])
-        self._lane.close()
+        self._io_thread.close()
 
     def ask(self) -> None:
         """Begin a pass now, unless one is running."""
@@ -115,7 +115,7 @@ class Scrub:
             "not_read": list(now.not_read),
             "damaged": now.found,
             "unrepaired": now.unrepaired,
-            "damage": list(now.damage),
+            "damage": list(now.corruption),
             "bytes_per_s": self._bytes_per_s(),
             "last_success": time_text(last_ns, 3) if last_ns else None,
         }
@@ -134,7 +134,7 @@ class Scrub:
                 )
             finally:
                 self.progress.running = False
-            self._wait_s = PASS_AFTER_DAMAGE_S if self.progress.unrepaired else PASS_S
+            self._wait_s = PASS_AFTER_CORRUPTION_S if self.progress.unrepaired else PASS_S
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
@@ -150,11 +150,11 @@ class Scrub:
     async def _pass(self) -> None:
         if not self.progress.running:
             self._begin()
-        self.progress.expected_bytes = await self._lane.run(self._expected_bytes)
+        self.progress.expected_bytes = await self._io_thread.run(self._expected_bytes)
         # The newest first: for a file before the log's base, only the next file shows where it must end.
         for name in reversed(await self._list(self._paths.wal)):
             path = f"{self._paths.wal}/{name}"
-            if await self._lane.run(partial(self._segments.is_final, name)):
+            if await self._io_thread.run(partial(self._segments.is_final, name)):
                 await self._check("log", path, partial(self._read_segment, path))
             elif not self._segments.was_dropped(name):
                 self.progress.not_read.append(f"{path}: not sealed and committed yet")
@@ -176,7 +176,7 @@ class Scrub:
     async def _check_snapshot(self, directory: str) -> None:
         """Check a published snapshot. Tables that are hard links to store/ were read there already."""
         store = self._paths.store
-        inodes = await self._lane.run(
+        inodes = await self._io_thread.run(
             lambda: {0, *(self._inode(f"{store}/{name}") for name in self._disk.list(store))}
         )
         for name in await self._list(directory):
@@ -185,11 +185,14 @@ class Scrub:
                 await self._check(
                     "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
                 )
-            elif names.parse_table(name) and await self._lane.run(partial(self._inode, path)) not in inodes:
+            elif (
+                names.parse_table(name)
+                and await self._io_thread.run(partial(self._inode, path)) not in inodes
+            ):
                 await self._check("tables", path, partial(self._read_table, path))
         newest = self._snapshots.published
         if newest is not None and newest.snapshot_id != posixpath.basename(directory):
-            is_at_rest = await self._lane.run(partial(self._is_at_rest, directory))
+            is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
             await self._check_named([f"{directory}/{names.MANIFEST}"], may_go=is_at_rest)
 
     async def _check_named(self, manifests: list[str], *, may_go: bool = True) -> None:
@@ -200,11 +203,11 @@ class Scrub:
         """
         reported: set[str] = set()
         for manifest in manifests:
-            for path in await self._lane.run(partial(self._missing, manifest)):
-                if path not in reported and await self._lane.run(partial(self._disk.exists, manifest)):
+            for path in await self._io_thread.run(partial(self._missing, manifest)):
+                if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
                     reported.add(path)
-                    damage = Corrupt(f"{path}: is missing, and {manifest} names it")
-                    await self._handle_damage(damage, path, None, may_go=may_go)
+                    corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
+                    await self._handle_corruption(corruption, path, None, may_go=may_go)
 
     def _missing(self, manifest: str) -> list[str]:
         try:
@@ -242,7 +245,7 @@ class Scrub:
             return 0
 
     async def _list(self, directory: str) -> list[str]:
-        return list(await self._lane.run(partial(self._disk.list, directory)))
+        return list(await self._io_thread.run(partial(self._disk.list, directory)))
 
     async def _check(
         self,
@@ -259,68 +262,70 @@ class Scrub:
         except FileNotFoundError:
             return
         except OSError as error:
-            await self._handle_damage(_unreadable(path, error), path, rewrite, may_go=False)
+            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_go=False)
         except FormatTooNew as error:
-            await self._handle_damage(Corrupt(error.message), path, rewrite)
+            await self._handle_corruption(Corrupt(error.message), path, rewrite)
         except Corrupt as error:
-            await self._handle_damage(error, path, rewrite)
+            await self._handle_corruption(error, path, rewrite)
         else:
             scope[0] += 1
 
-    async def _handle_damage(
-        self, damage: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool = True
+    async def _handle_corruption(
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool = True
     ) -> None:
-        damage.detail = damage.detail | {"path": path}
+        corruption.detail = corruption.detail | {"path": path}
         try:
-            outcome = await self._outcome(damage, path, rewrite, may_go=may_go)
+            outcome = await self._outcome(corruption, path, rewrite, may_go=may_go)
         except OSError as error:
-            log.error("%s; the repair failed: %s", damage.message, error)
+            log.error("%s; the repair failed: %s", corruption.message, error)
             outcome = "unrepaired"
-        self._record(damage, path, outcome)
+        self._record(corruption, path, outcome)
 
-    def _record(self, damage: Corrupt, path: str, outcome: str) -> None:
+    def _record(self, corruption: Corrupt, path: str, outcome: str) -> None:
         self.progress.found += 1
         self.progress.unrepaired += outcome == "unrepaired"
-        if len(self.progress.damage) < _LISTED_MAX:
-            self.progress.damage.append(
+        if len(self.progress.corruption) < _LISTED_MAX:
+            self.progress.corruption.append(
                 {
                     "path": path,
-                    "error": damage.message,
-                    "offset": damage.detail.get("offset"),
-                    "first_index": damage.detail.get("first_index"),
+                    "error": corruption.message,
+                    "offset": corruption.detail.get("offset"),
+                    "first_index": corruption.detail.get("first_index"),
                     "outcome": outcome,
-                    "remedy": damage.remedy or REMEDY if outcome == "unrepaired" else "nothing is left to do",
+                    "remedy": corruption.remedy or REMEDY
+                    if outcome == "unrepaired"
+                    else "nothing is left to do",
                 }
             )
 
     async def _outcome(
-        self, damage: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool
     ) -> str:
         """Repair the file or remove it: "repaired", "dropped", "set_aside" or "unrepaired"."""
         if rewrite is None:
             kind = "segment" if path.startswith(self._paths.wal) else "table"
-            mending = await self._repair.attempt(damage)
-            if mending is not RepairResult.NOT_FOUND:
-                return "repaired" if mending is RepairResult.REPAIRED else "unrepaired"
+            repairing = await self._repair.attempt(corruption)
+            if repairing is not RepairResult.NOT_FOUND:
+                return "repaired" if repairing is RepairResult.REPAIRED else "unrepaired"
         else:
             kind = "manifest"
-            if await self._lane.run(partial(rewrite, path)):
-                self._metrics.count_damage(kind, "repaired")
-                log.error("%s; rewritten", damage.message)
+            if await self._io_thread.run(partial(rewrite, path)):
+                self._metrics.count_corruption(kind, "repaired")
+                log.error("%s; rewritten", corruption.message)
                 return "repaired"
-            self._metrics.count_damage(kind, "unrepaired")
-        if may_go and (outcome := await self._damaged_files.discard(path)):
-            self._metrics.count_damage(kind, outcome)
+            self._metrics.count_corruption(kind, "unrepaired")
+        if may_go and (outcome := await self._corrupt_files.discard(path)):
+            self._metrics.count_corruption(kind, outcome)
             log.error(
-                "%s; no peer has it, and it is not needed: %s", damage.message, outcome.replace("_", " ")
+                "%s; no peer has it, and it is not needed: %s", corruption.message, outcome.replace("_", " ")
             )
             return outcome
         return "unrepaired"
 
     async def _read(self, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
-        steps = await self._lane.run(read)
+        steps = await self._io_thread.run(read)
         while True:
-            size, is_done = await self._lane.run(partial(_step, steps))
+            size, is_done = await self._io_thread.run(partial(_step, steps))
             scope[1] += size
             rate = self._bytes_per_s()
             if rate and size:
@@ -359,7 +364,7 @@ class Scrub:
     async def _extend_log(self) -> None:
         """Add the segments before the log's base again, if the corruption that separated them is repaired."""
         oldest = self._wal.oldest()
-        front = await self._lane.run(partial(read_front, self._wal.files, oldest))
+        front = await self._io_thread.run(partial(read_front, self._wal.files, oldest))
         if front and self._wal.oldest() is oldest and self._wal.take_front(front):
             log.info("the log now starts after entry %d", self._wal.base.index)
 
@@ -383,7 +388,7 @@ class Progress:
     """The running pass, or the last one.
 
     `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `found` counts
-    corrupt files, and `unrepaired` those that are still corrupt. `damage` describes the first of them.
+    corrupt files, and `unrepaired` those that are still corrupt. `corruption` describes the first of them.
     """
 
     running: bool = False
@@ -393,10 +398,10 @@ class Progress:
     not_read: list[str] = field(default_factory=list)
     found: int = 0
     unrepaired: int = 0
-    damage: list[dict[str, object]] = field(default_factory=list)
+    corruption: list[dict[str, object]] = field(default_factory=list)
 
 
-class DamagedFiles:
+class CorruptFiles:
     """Removes corrupt files that no other member has and this node does not need.
 
     Members keep a table, a segment or a snapshot only while they need it. So the last node that has an old
@@ -420,7 +425,7 @@ class DamagedFiles:
         self._context = context
         self._disk = context.env.disk
         self._paths = context.paths
-        self._io_lane = context.lanes.io
+        self._io_thread = context.io_threads.io
         self._retention = retention
 
     async def discard(self, path: str) -> str:
@@ -431,14 +436,14 @@ class DamagedFiles:
         if directory == self._paths.wal:
             return DROPPED if self._retention.drop_segment(name) else NEEDED
         if directory != self._paths.store:
-            return str(await self._io_lane.run(partial(self._set_aside, directory)))
+            return str(await self._io_thread.run(partial(self._set_aside, directory)))
         digest = names.parse_table(name)
         if digest is not None:
             return DROPPED if await self.snapshots.checkpointer.drop_table(digest) else NEEDED
         if (names.parse_manifest(name) or (0, 0)) >= self.snapshots.manifest.point[:2]:
             return NEEDED
         with contextlib.suppress(FileNotFoundError):
-            await self._io_lane.run(partial(self._disk.unlink, path))
+            await self._io_thread.run(partial(self._disk.unlink, path))
         return DROPPED
 
     def _set_aside(self, directory: str) -> str:

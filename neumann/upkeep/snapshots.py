@@ -69,11 +69,11 @@ class Snapshots:
         self._repair = repair
         self._disk = context.env.disk
         self._paths = context.paths
-        self._io_lane = context.lanes.io
+        self._io_thread = context.io_threads.io
         self._clock = context.env.clock
         self._metrics = context.metrics
         self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
-        self.checkpointer = Checkpointer(self._disk, context.env.jobs, self._io_lane, context.store, self)
+        self.checkpointer = Checkpointer(self._disk, context.env.jobs, self._io_thread, context.store, self)
         self._recent: dict[int, MadeSnapshot] = {manifest.point.index: MadeSnapshot(digest, manifest.time_ns)}
         self._reported: dict[int, bytes] = {}
         self.pending: deque[_PendingSnapshot] = deque()
@@ -156,9 +156,9 @@ class Snapshots:
         ]
         return [ref.digest for manifest in manifests for ref in manifest.tables]
 
-    async def mend(self, error: Corrupt) -> bool:
+    async def repair_file(self, error: Corrupt) -> bool:
         """Replace the corrupt file with a peer's copy. True if that succeeded."""
-        return await self._repair.mend(error)
+        return await self._repair.repair_file(error)
 
     def merged(self, seconds: float, written_bytes: int) -> None:
         """Count a finished merge."""
@@ -177,7 +177,7 @@ class Snapshots:
             manifest, digest, publish_how = self._to_publish[0]
             if publish_how is not Publish.NO:
                 asked = publish_how is Publish.ASKED
-                self._io_lane.submit(partial(self._publish, manifest, asked), self._publish_ended)
+                self._io_thread.submit(partial(self._publish, manifest, asked), self._publish_ended)
                 return
             self._to_publish.popleft()
             self._finish(manifest, digest)
@@ -224,7 +224,7 @@ class Snapshots:
         if published is None:
             return
         try:
-            missing = await self._io_lane.run(partial(publish.audit, self._disk, self._paths, published))
+            missing = await self._io_thread.run(partial(publish.audit, self._disk, self._paths, published))
         except OSError as error:
             log.warning("published snapshots can't be looked after: %s", error)
             return
@@ -243,7 +243,7 @@ class Snapshots:
             if error is not None and not is_full(error):
                 self._context.fail(error)
 
-        self._io_lane.submit(partial(pair.renew, self._disk, self._paths, token), done)
+        self._io_thread.submit(partial(pair.renew, self._disk, self._paths, token), done)
 
     def stop(self) -> None:
         """Stop publishing. The next start publishes what is left."""
@@ -339,7 +339,7 @@ class LogRetention:
     def _unlink(self, dropped: Drop) -> None:
         context = self._context
         context.raft.compact_to(context.wal.base)
-        context.lanes.wal.submit(dropped.run, lambda _, error: context.fail(error) if error else None)
+        context.io_threads.wal.submit(dropped.run, lambda _, error: context.fail(error) if error else None)
 
 
 class _PendingSnapshot(NamedTuple):

@@ -32,7 +32,7 @@ class SpaceWatch:
         """Measure now, and then once a second."""
         if not self._stopped:
             self._timer = asyncio.get_running_loop().call_later(_INTERVAL_S, self.start)
-            self._context.lanes.io.submit(partial(self._disk.free_bytes, self._root), self._measured)
+            self._context.io_threads.io.submit(partial(self._disk.free_bytes, self._root), self._measured)
 
     def stop(self) -> None:
         """Stop measuring."""

@@ -23,9 +23,9 @@ class Verdict(Enum):
     REFUSED   change nothing
     """
 
-    WHOLE = "whole"
+    INTACT = "whole"
     TORN = "torn"
-    DAMAGED = "damaged"
+    CORRUPT = "damaged"
     LOST = "lost"
     REFUSED = "refused"
 
@@ -93,7 +93,7 @@ ROWS = (
     Row(
         "damaged below the mark",
         lambda facts: facts.end_index < facts.mark_index and facts.tail_known,
-        Verdict.DAMAGED,
+        Verdict.CORRUPT,
         "is corrupt where it was once durable",
     ),
     Row(
@@ -122,7 +122,7 @@ ROWS = (
         Verdict.TORN,
         "has a torn batch above the sync mark",
     ),
-    Row("whole", lambda _: True, Verdict.WHOLE, "is whole"),
+    Row("whole", lambda _: True, Verdict.INTACT, "is whole"),
 )
 
 

@@ -25,7 +25,7 @@ from neumann.errors import Corrupt, WrongHistory
 from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format import segment as segment_format
-from neumann.format.frame import Frame, FrameDamaged, FrameHeader, Kind
+from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.node_files import SyncMark
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
@@ -83,7 +83,7 @@ class Found:
         self.configurations: list[Frame] = []
         self.why = "there is no segment"
         self.where = ""
-        self.damaged: FrameHeader | None = None
+        self.corrupt: FrameHeader | None = None
         self.torn = b""
         self.files_after: list[str] = []
         self.empty: list[str] = []
@@ -251,7 +251,7 @@ class Finder:
         found.segments.append(segment)
         found.headers.extend(result.headers)
         found.configurations.extend(_configurations(result, data))
-        found.why, found.where, found.damaged = result.why, segment.path, result.damaged
+        found.why, found.where, found.corrupt = result.why, segment.path, result.corrupt
         end = segment.end_bytes
         found.torn = data[end : end + result.bytes_after]
 
@@ -299,7 +299,7 @@ def _is_seal(data: bytes, point: LogPoint) -> bool | None:
             return False
         try:
             return is_seal(frame_format.decode(data, offset))
-        except FrameDamaged:
+        except CorruptFrame:
             continue
     return None
 
@@ -314,7 +314,7 @@ def _headers_at(data: bytes, point: LogPoint) -> Iterator[tuple[int, FrameHeader
                 continue
             try:
                 header = frame_format.decode_header(data, offset)
-            except FrameDamaged:
+            except CorruptFrame:
                 continue
             is_next = (header.first_index, header.parent) == (point.index + 1, point.chain)
             if (offset == at and header.end == point) or (offset != at and is_next):

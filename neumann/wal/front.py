@@ -27,8 +27,8 @@ def read_front(files: LogFiles, first: Segment) -> list[Segment]:
     known = first
     for place in reversed([p for p in places if p.first_index <= first.first_index]):
         is_first = place.first_index == first.first_index
-        if is_first and (first.is_whole or not first.closed):
-            if first.is_whole:
+        if is_first and (first.is_intact or not first.closed):
+            if first.is_intact:
                 continue
             break
         segment = _read(files.disk, place.path)
@@ -45,8 +45,8 @@ def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | 
     know it, the header of the next segment does. None if that can't be read."""
     places, _ = list_segments(files)
     following = next((place for place in places if place.first_index > first_index), None)
-    if following is None or (following.first_index == first.first_index and first.is_whole):
-        return first.previous if first.is_whole else None
+    if following is None or (following.first_index == first.first_index and first.is_intact):
+        return first.previous if first.is_intact else None
     try:
         file = files.disk.open(following.path)
     except FileNotFoundError:

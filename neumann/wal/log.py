@@ -19,7 +19,7 @@ from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format import segment as segment_format
 from neumann.format.fields import make
-from neumann.format.frame import Frame, FrameDamaged, Kind
+from neumann.format.frame import CorruptFrame, Frame, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.wal import lookup
@@ -127,7 +127,7 @@ class Log:
 
     def retry_batch(self) -> WriteBatch | None:
         """A batch with nothing new, if the next segment is still waiting for free space; else None."""
-        return WriteBatch(self._writer, [], None) if self._writer.waits_for_room else None
+        return WriteBatch(self._writer, [], None) if self._writer.waits_for_space else None
 
     @property
     def synced(self) -> Synced:
@@ -269,7 +269,7 @@ class Log:
     def disk_bytes(self) -> int:
         """The size of all segments on disk, with the space reserved in the open one."""
         *others, open_one = (segment.end_bytes for segment in self._segments)
-        return sum(others) + max(open_one, self._writer.room_bytes)
+        return sum(others) + max(open_one, self._writer.reserved_bytes)
 
     @property
     def open_segment_bytes(self) -> int:
@@ -327,8 +327,8 @@ class Log:
         data = self.read(after_index, last_index)
         try:
             frames = frame_format.decode_run(data)
-        except FrameDamaged as error:
-            path = self._damaged_path(after_index, last_index)
+        except CorruptFrame as error:
+            path = self._corrupt_path(after_index, last_index)
             raise Corrupt(
                 f"{path}: entries {after_index + 1}..{last_index} are corrupt: {error.message}",
                 detail={"path": path},
@@ -336,7 +336,7 @@ class Log:
         assert frames[0].header.first_index == after_index + 1
         return frames
 
-    def _damaged_path(self, after_index: int, last_index: int) -> str:
+    def _corrupt_path(self, after_index: int, last_index: int) -> str:
         pieces = self.locate(after_index, last_index)
         for piece in pieces:
             try:
@@ -379,7 +379,7 @@ class Log:
         return data
 
     def _is_sealed(self, segment: Segment) -> bool:
-        if not (segment.closed and segment.is_whole):
+        if not (segment.closed and segment.is_intact):
             return False
         is_settled = self._writer.truncations == self._truncations
         return is_settled and self._writer.place.segment_first > segment.first_index

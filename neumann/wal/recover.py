@@ -50,7 +50,7 @@ class Cut(NamedTuple):
 class Recovery(NamedTuple):
     """What was found: the headers of all retained frames, the point before them, and what was put aside.
 
-    `before`: files before `base`, which corruption separates from the log. `mended`: segments whose header
+    `before`: files before `base`, which corruption separates from the log. `repaired`: segments whose header
     was rebuilt.
     """
 
@@ -59,7 +59,7 @@ class Recovery(NamedTuple):
     cut: Cut | None
     strays: tuple[str, ...]
     before: tuple[str, ...]
-    mended: tuple[str, ...]
+    repaired: tuple[str, ...]
 
 
 class ShortOfManifest(Corrupt):
@@ -100,7 +100,7 @@ def recover(
         raise ShortOfManifest(text, remedy=REMEDY)
     if row.verdict is Verdict.REFUSED:
         raise Corrupt(text, remedy=REMEDY)
-    if row.verdict in (Verdict.DAMAGED, Verdict.LOST):
+    if row.verdict in (Verdict.CORRUPT, Verdict.LOST):
         last = found.segments[-1]
         end = Synced(last.first_index, last.end_bytes, found.end)
         lose(Loss(text, end, tail, tuple(found.configurations)))
@@ -114,7 +114,7 @@ def _settle(
     for path in strays:
         _set_aside(disk, path, aside)
     cut = _cut(disk, found, aside) if found.torn or found.files_after else None
-    assert cut is None or row.verdict is not Verdict.WHOLE
+    assert cut is None or row.verdict is not Verdict.INTACT
     _make_durable(disk, files.directory, found, mark)
     return Recovery(
         found.headers,
@@ -158,8 +158,8 @@ def _facts(found: Found, expected: Expected, tail: LogPoint | None) -> Facts:
 def _describe(found: Found, mark: SyncMark) -> str:
     tail, end = found.segments[-1], found.end
     first, last = end.index + 1, max(mark.index, end.index)
-    if found.damaged is not None:
-        first, last = found.damaged.first_index, max(last, found.damaged.last_index)
+    if found.corrupt is not None:
+        first, last = found.corrupt.first_index, max(last, found.corrupt.last_index)
     what = f"entries {first}..{last} are concerned" if first <= last else "no known entry is concerned"
     files = f"; {found.files_after[0]} does not continue it" if found.files_after else ""
     return (

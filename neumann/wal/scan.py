@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from neumann.format import frame as frame_format
 from neumann.format.checksum import crc32c
-from neumann.format.frame import HEADER_BYTES, Frame, FrameDamaged, FrameHeader, Kind
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
 from neumann.wal.segment import Segment, is_seal
 
 _PIECE_BYTES = 1024 * 1024
@@ -20,14 +20,14 @@ _ZEROS = bytes(_PIECE_BYTES)
 class Scan(NamedTuple):
     """The good frames of a segment. They end at segment.end_bytes.
 
-    `why`: what is there instead of the next frame. `damaged`: the header of that frame, if only its body is
+    `why`: what is there instead of the next frame. `corrupt`: the header of that frame, if only its body is
     corrupt. `bytes_after`: how many bytes follow the last good frame, without the zeros at the end.
     """
 
     segment: Segment
     headers: list[FrameHeader]
     why: str
-    damaged: FrameHeader | None
+    corrupt: FrameHeader | None
     bytes_after: int
 
 
@@ -43,12 +43,12 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
     decode_header = frame_format.decode_header
     last_index, term, chain = segment.previous
     offset = segment.start_bytes
-    why, damaged = "a seal, which ends a segment", None
+    why, corrupt = "a seal, which ends a segment", None
     is_closed = segment.closed
     while not is_closed:
         try:
             header = decode_header(data, offset)
-        except FrameDamaged as error:
+        except CorruptFrame as error:
             why = error.message
             break
         end = offset + HEADER_BYTES + header.body_bytes
@@ -60,7 +60,7 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
             break
         last_index = header.last_index
         if end > len(data):
-            why, damaged = (
+            why, corrupt = (
                 f"entries {header.first_index}..{last_index} at offset {offset} are cut short",
                 header,
             )
@@ -70,14 +70,14 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
             crc32c(data[offset + HEADER_BYTES : end]) != header.body_crc
         ):
             why = f"entries {header.first_index}..{last_index} at offset {offset} fail their checksum"
-            damaged = header
+            corrupt = header
             break
         headers.append(header)
         is_closed = is_marker and is_seal(Frame(header, data[offset:end]))
         term, chain, time_ns, offset = header.term, header.chain, header.time_ns, end
     segment.extend(headers)
     segment.closed = is_closed
-    return Scan(segment, headers, why, damaged, max(0, used_bytes(data) - segment.end_bytes))
+    return Scan(segment, headers, why, corrupt, max(0, used_bytes(data) - segment.end_bytes))
 
 
 def used_bytes(data: bytes) -> int:

@@ -116,7 +116,7 @@ class Segment:
         return copy
 
     @property
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """False if the columns begin after corruption. Such a file must not be copied or dropped."""
         return self.start_bytes == SEGMENT_HEADER_BYTES and self.first_index == self.previous.index + 1
 

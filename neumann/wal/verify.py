@@ -49,7 +49,7 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
     header = segment_format.decode_header(data, path)
     found = scan(data, Segment(path, header.previous), 0, 0 if bodies else (1 << 64) - 1)
     segment = found.segment
-    if found.bytes_after or found.damaged is not None:
+    if found.bytes_after or found.corrupt is not None:
         raise Corrupt(
             f"{path}: {found.why}; {segment.end_bytes} bytes, entries {segment.first_index}.."
             f"{segment.last_index}, are good before it",

@@ -25,7 +25,7 @@ from neumann.errors import DiskFull, StorageFailed
 from neumann.format.ids import LogPoint
 from neumann.wal.find import LogFiles, list_segments
 
-_FIRST_ROOM_BYTES = 32 * 1024
+_FIRST_RESERVED_BYTES = 32 * 1024
 
 
 class Synced(NamedTuple):
@@ -80,8 +80,8 @@ class Writer:
 
     place            the durable end of the log
     truncations      how many truncations are done
-    room_bytes       the size of the open segment's file
-    waits_for_room   the next segment could not be created; running a batch, even an empty one, tries again
+    reserved_bytes       the size of the open segment's file
+    waits_for_space   the next segment could not be created; running a batch, even an empty one, tries again
 
     A segment begins small, and doubles whenever it is full. So a small store is small.
     At most `segment_bytes` are reserved at a time.
@@ -90,7 +90,7 @@ class Writer:
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, place: Synced) -> None:
         assert segment_bytes > 0
         self.place = place
-        self.room_bytes = 0
+        self.reserved_bytes = 0
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -99,7 +99,7 @@ class Writer:
         self._path = ""
         self._failed = ""
         self.truncations = 0
-        self.waits_for_room = False
+        self.waits_for_space = False
         self._reached = place
         self._is_dirty = False
 
@@ -108,7 +108,7 @@ class Writer:
         self.close()
         self._file = self._disk.open(path, write=True)
         self._path = path
-        self.room_bytes = self._file.size()
+        self.reserved_bytes = self._file.size()
 
     def run(self, operations: list[Operation]) -> Synced:
         """Do what is queued, then these; return the log's durable end. StorageFailed, DiskFull."""
@@ -121,7 +121,7 @@ class Writer:
             self._failed = f"writing the log in {self._directory} failed: {error}"
             raise StorageFailed(self._failed, remedy="check the disk, then restart the node") from error
         finally:
-            self.waits_for_room = bool(self._queue)
+            self.waits_for_space = bool(self._queue)
         return self.place
 
     def close(self) -> None:
@@ -166,11 +166,11 @@ class Writer:
         assert file is not None and operation.path == self._path
         data = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         end = operation.offset + len(data)
-        if end > self.room_bytes:
-            room_bytes = end + min(end, self._segment_bytes - end % self._segment_bytes)
+        if end > self.reserved_bytes:
+            reserved_bytes = end + min(end, self._segment_bytes - end % self._segment_bytes)
             with _full_disk_named(self._path):
-                file.allocate(room_bytes)
-            self.room_bytes = room_bytes
+                file.allocate(reserved_bytes)
+            self.reserved_bytes = reserved_bytes
         self._is_dirty = True
         file.pwrite(data, operation.offset)
 
@@ -186,7 +186,7 @@ class Writer:
             with _full_disk_named(operation.path):
                 file = self._disk.open(operation.path, write=True, create=True)
                 file.pwrite(operation.header, 0)
-                file.allocate(max(min(_FIRST_ROOM_BYTES, self._segment_bytes), len(operation.header)))
+                file.allocate(max(min(_FIRST_RESERVED_BYTES, self._segment_bytes), len(operation.header)))
         except DiskFull:
             if file is not None:
                 file.close()
@@ -196,7 +196,7 @@ class Writer:
         self._disk.sync_dir(self._directory)
         self.close()
         self._file, self._path = file, operation.path
-        self.room_bytes = file.size()
+        self.reserved_bytes = file.size()
 
     def _truncate(self, operation: Truncate) -> None:
         self.close()
@@ -208,7 +208,7 @@ class Writer:
         assert self._file is not None
         self._file.truncate(operation.size)
         self._file.sync()
-        self.room_bytes = operation.size
+        self.reserved_bytes = operation.size
         self._is_dirty = False
 
 
@@ -229,12 +229,12 @@ class WriteBatch:
 
     def is_small_append(self, bytes_max: int) -> bool:
         """Whether it only appends up to that many bytes, within the space that is already reserved."""
-        if len(self._operations) != 1 or self._writer.waits_for_room:
+        if len(self._operations) != 1 or self._writer.waits_for_space:
             return False
         only = self._operations[0]
         if not isinstance(only, Append) or len(only.chunks) != 1:
             return False
-        return len(only.chunks[0]) <= min(bytes_max, self._writer.room_bytes - only.offset)
+        return len(only.chunks[0]) <= min(bytes_max, self._writer.reserved_bytes - only.offset)
 
     def run(self) -> Synced:
         """Write and sync. StorageFailed is final; after DiskFull, run this batch or a later one again."""

@@ -199,9 +199,9 @@ class DeadEnd:
             return manifest.point.index
         catalog = Catalog(disk, paths.wal)
         last = catalog.scan(catalog.segments(manifest.history.timeline)[-1], bodies=False).last.index
-        return last if fate != "damaged" or self._damage(machine) else 0
+        return last if fate != "damaged" or self._corruption(machine) else 0
 
-    def _damage(self, machine: Machine) -> bool:
+    def _corruption(self, machine: Machine) -> bool:
         """Let bits rot there. Returns whether all of its entries can be read all the same."""
         random, disk, paths = self.random, machine.disk, machine.paths
         kind = random.choice(DAMAGE)
@@ -421,7 +421,7 @@ class DeadEnd:
             case "aside-return":
                 return swap.return_aside(env.disk, own.data_dir, options[0], env.clock.wall_ns())
             case "rejoin":
-                await rejoin.ask_for_stopped(env, config)
+                await rejoin.request_consent_offline(env, config)
                 return swap.rejoin(env.disk, own.data_dir, env.clock.wall_ns())
             case "init-cluster":
                 begin = InitRequest(

@@ -65,7 +65,7 @@ class Log:
     def first_retained_index(self) -> int:
         return self.first
 
-    async def make_whole(self, path: str) -> bool:
+    async def verify_or_repair(self, path: str) -> bool:
         """These files are never damaged."""
         return True
 

@@ -30,7 +30,7 @@ def wal_push(world: World, timeout_s: float = 60.0, before: str = "") -> Setting
     return Settings(f"{before}{ADMIN} wal-push %p {world.archive}", timeout_s)
 
 
-def is_whole(world: World) -> bool:
+def is_intact(world: World) -> bool:
     """Whether the archive has every file of the log, and nothing else."""
     assert isinstance(world.log, RealLog)
     there = {path.name: path.read_bytes() for path in world.archive.iterdir()}
@@ -48,7 +48,7 @@ async def test_a_whole_log_by_wal_push(real: World) -> None:
     real.log.add(3)
     async with real.leading():
         await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
-    assert not real.archiver.status.failures and is_whole(real)
+    assert not real.archiver.status.failures and is_intact(real)
 
 
 async def test_a_destination_that_hangs(real: World) -> None:
@@ -63,7 +63,7 @@ async def test_a_destination_that_hangs(real: World) -> None:
         real.settings = wal_push(real)
         real.archiver.wake()
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 async def test_a_destination_that_is_not_mounted(real, caplog):
@@ -85,7 +85,7 @@ async def test_a_destination_that_is_not_mounted(real, caplog):
         assert real.log.state.through == through
         mounted.rename(real.archive)
         await real.until(lambda: real.log.state.through > through)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 async def test_a_file_size_limit_is_a_full_destination(real, caplog):
@@ -100,7 +100,7 @@ async def test_a_file_size_limit_is_a_full_destination(real, caplog):
         real.settings = wal_push(real)
         real.archiver.wake()
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ async def test_a_full_file_system(real, small, command, caplog):
         assert "No space left on device" in caplog.text
         ballast.unlink()
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 # --- a plain cp ----------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ async def test_a_cp_that_was_killed_is_a_failure_and_its_short_file_is_written_a
     async with real.leading():
         await real.until(lambda: real.archiver.status.failures["signal"] == 1)
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 async def test_a_short_file_of_a_killed_leader_is_written_again_by_the_next(real: World) -> None:
@@ -162,7 +162,7 @@ async def test_a_short_file_of_a_killed_leader_is_written_again_by_the_next(real
     short_copy(real, 100)
     async with real.leading():
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 async def test_test_and_cp_never_gets_past_its_own_short_file_and_wal_push_replaces_it(real: World) -> None:
@@ -176,7 +176,7 @@ async def test_test_and_cp_never_gets_past_its_own_short_file_and_wal_push_repla
         real.settings = wal_push(real)
         real.archiver.wake()
         await real.until(lambda: real.log.state.through > 0)
-    assert is_whole(real)
+    assert is_intact(real)
 
 
 async def test_cp_overwrites_other_bytes_and_wal_push_does_not(real: World) -> None:
@@ -235,4 +235,4 @@ async def test_wal_push_continues_an_archive_that_cp_began(real: World) -> None:
         real.log.add()
         real.archiver.wake()
         await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
-    assert not real.archiver.status.failures and is_whole(real)
+    assert not real.archiver.status.failures and is_intact(real)

@@ -59,14 +59,14 @@ def test_a_killed_copy_of_the_history_is_replaced(node: Node[SimDisk]) -> None:
     assert push_to(node.disk, node.segments[0]).did == "copied"
 
 
-def damaged(data: bytes) -> bytes:
+def corrupt(data: bytes) -> bytes:
     return data[:90] + bytes([data[90] ^ 1]) + data[91:]
 
 
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (damaged, "it is corrupt"),
+        (corrupt, "it is corrupt"),
         (lambda data: data + b"x", "it is corrupt"),
         (lambda data: data[:100] + bytes(len(data) - 100), "it is corrupt"),
         (lambda data: b"not a segment", "it is corrupt"),

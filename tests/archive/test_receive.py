@@ -23,7 +23,7 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_new
-from neumann.env.lane import RealLane
+from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet
 from neumann.errors import ArchiveGap, NotFound, Unavailable, WrongHistory
 from neumann.format import command, frame, names, special
@@ -150,9 +150,9 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
     async with node_at(tmp_path) as (node, receiving):
         async with receiving.running():
             await until(lambda: receiving.through > 0, "the archive has begun")
-        lane, net = RealLane("close"), RealNet()
+        io_thread, net = RealIoThread("close"), RealNet()
         slow = SlowToClose(DISK, str(receiving.archive), b"87654321")
-        closer, target = Closer(slow, lane), receiving.target()
+        closer, target = Closer(slow, io_thread), receiving.target()
         task = asyncio.create_task(
             receive(net.call, [receiving.address], target, receiving.told, closer=closer)
         )
@@ -167,7 +167,7 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
         task.cancel()
         await asyncio.wait([task])
         await net.close()
-        lane.close()
+        io_thread.close()
 
 
 async def test_a_receiver_continues_where_it_was(tmp_path: Path) -> None:

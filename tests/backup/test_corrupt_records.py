@@ -12,7 +12,7 @@ from neumann.backup.expire import expire, mark
 from neumann.backup.extent import note_log
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
-from neumann.backup.repository import BEGUN, CHECK, CONDEMNED, KINDS, LOG, PIN
+from neumann.backup.repository import BEGUN, CHECK, KINDS, LOG, MARKED, PIN
 from tests.backup.months import DAY, Months, files_in
 from tests.recovery.world import T0
 
@@ -48,7 +48,7 @@ def test_backups_listings_and_copies_continue(months, tmp_path, kind):
     assert [str(path) in problem.message for problem in listing.problems] == [True]
     (tmp_path / "offsite").mkdir()
     assert len(copy(repository, months.repository(tmp_path / "offsite"), lambda: T0).backups) == 6
-    assert bool(expire_twice(months).deleted) == (kind not in (BEGUN, CONDEMNED))
+    assert bool(expire_twice(months).deleted) == (kind not in (BEGUN, MARKED))
 
 
 def test_a_corrupt_pin_holds_forever(months):
@@ -69,7 +69,7 @@ def test_a_corrupt_check_has_failed_until_a_later_one_passes(months):
     assert list_repository(repository, KEEP, T0).backups[0].verified
 
 
-@pytest.mark.parametrize("kind", [BEGUN, CONDEMNED])
+@pytest.mark.parametrize("kind", [BEGUN, MARKED])
 def test_a_corrupt_record_of_the_deletion_protocol_suspends_deletion_and_reuse(months, kind):
     repository, before = months.repository(), files_in(months.path)
     expire(repository, KEEP, lambda: T0 - DAY, confirm=True)

@@ -14,7 +14,7 @@ import pytest
 from neumann import sync
 from neumann.backends.router import Backends
 from neumann.backup.create import remove_leftovers
-from neumann.backup.repository import BEGUN, CLUSTER, CONDEMNED, RepositoryFiles
+from neumann.backup.repository import BEGUN, CLUSTER, MARKED, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests import distant
@@ -105,7 +105,7 @@ def test_a_condemned_table_gets_a_copy_of_its_own(
     repository = RepositoryFiles(Backends(RealDisk()), place, b"x")
     assert typed("backup-create", "--repo", place).code == 0
     files = [f"tables/{name}" for name in repository.files.list(f"{place}/tables")]
-    repository.write_record(CONDEMNED, "x", {"files": files, "condemned_ns": 0})
+    repository.write_record(MARKED, "x", {"files": files, "condemned_ns": 0})
     assert typed("backup-create", "--repo", place).code == 0
     for path in files:
         repository.remove(path)

@@ -106,11 +106,11 @@ def test_damage_is_found(kind: str, repo: Path, other: Path, typed: Admin, tmp_p
     for number, name in enumerate(files):
         if kind == "missing" and name.parts[0] == "records":
             continue
-        damaged = tmp_path / "damaged"
-        shutil.copytree(repo, damaged)
-        before = {path: path.read_bytes() for path in damaged.rglob("*") if path.is_file()}
-        DAMAGE[kind](damaged / name, other)
-        if {path: path.read_bytes() for path in damaged.rglob("*") if path.is_file()} != before:
-            ended = typed(*PROOFS[number % 2], "--repo", damaged)
+        corrupt = tmp_path / "damaged"
+        shutil.copytree(repo, corrupt)
+        before = {path: path.read_bytes() for path in corrupt.rglob("*") if path.is_file()}
+        DAMAGE[kind](corrupt / name, other)
+        if {path: path.read_bytes() for path in corrupt.rglob("*") if path.is_file()} != before:
+            ended = typed(*PROOFS[number % 2], "--repo", corrupt)
             assert ended.code in (4, 5, 6), (kind, name, ended)
-        shutil.rmtree(damaged)
+        shutil.rmtree(corrupt)

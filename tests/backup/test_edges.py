@@ -15,7 +15,7 @@ from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, BEGUN, CHECK
 from neumann.config import BackupConfig
 from neumann.errors import BadInput, Corrupt
-from neumann.snapshot.segment_file import whole_frames
+from neumann.snapshot.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.recovery.world import SECOND, T0, segment_files
 
@@ -134,7 +134,7 @@ def test_a_copy_keeps_a_partial_segment_that_the_source_has_lost(months, offsite
     months.cluster.put("k", 1)
     months.cluster.seal()
     *_, before, last = segment_files(f"{months.path}/wal")
-    part = last.read_bytes()[: whole_frames(last.read_bytes()[:-1], "").bytes]
+    part = last.read_bytes()[: intact_frames(last.read_bytes()[:-1], "").bytes]
     last.unlink()
     offsite.write(f"wal/{last.name}.part", part)
     offsite.remove(f"wal/{before.name}")

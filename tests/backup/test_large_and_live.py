@@ -20,7 +20,7 @@ from neumann.env.disk import RealDisk
 from neumann.recovery.catalog import Catalog
 from neumann.recovery.log_check import check_log
 from neumann.recovery.path import survey
-from neumann.recovery.summary import survey_facts
+from neumann.recovery.summary import survey_json
 from tests.backup.months import Months, in_memory
 from tests.recovery.world import SECOND, segment_files
 
@@ -35,7 +35,7 @@ def with_segments(root, count):
 def list_backups(repository):
     seen = survey(repository.files, repository.source, catalog=open_log(repository))
     inventory.take(repository, "", seen.catalog)
-    return survey_facts(seen, seen.check.wrong)
+    return survey_json(seen, seen.check.wrong)
 
 
 def count_calls(monkeypatch, kind, method):

@@ -18,7 +18,7 @@ from neumann.backup.repository import BACKUP, BEGUN, CHECK
 from neumann.config.keys import BackupConfig
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.snapshot.segment_file import whole_frames
+from neumann.snapshot.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.recovery.world import SECOND, T0, segment_files
@@ -126,8 +126,8 @@ def test_copy_brings_a_partial_segment_until_the_whole_one_replaces_it(months, r
     months.cluster.seal()
     segment = segment_files(f"{months.path}/wal")[-1]
     part, data = segment.with_suffix(".wal.part"), segment.read_bytes()
-    longer = whole_frames(data[:-1], "").bytes
-    shorter = whole_frames(data[: longer - 1], "").bytes
+    longer = intact_frames(data[:-1], "").bytes
+    shorter = intact_frames(data[: longer - 1], "").bytes
     assert shorter > SEGMENT_HEADER_BYTES
     segment.unlink()
     for size in (shorter, longer):

@@ -15,7 +15,7 @@ from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
 from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import Keep
-from neumann.backup.repository import CONDEMNED, PIN, RepositoryFiles
+from neumann.backup.repository import MARKED, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -78,7 +78,7 @@ def test_two_runs_delete_what_the_first_one_condemned(tmp_path: Path) -> None:
     for index in [*random.sample(ends, 3), ends[0], ends[-1], *left[-2:]]:
         check_restores(months, index)
     run_expire(months, now_ns + 2 * DAY)
-    assert months.repository().read_records(CONDEMNED) == {}
+    assert months.repository().read_records(MARKED) == {}
 
 
 def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from neumann import __version__
 from neumann.cli.commands import group
 from tests.cli.conftest import Admin
 
-NOBODY = "http://127.0.0.1:1"
+UNREACHABLE = "http://127.0.0.1:1"
 
 
 def test_version(admin: Admin) -> None:
@@ -103,7 +103,7 @@ def test_a_missing_extra_is_one_line(tmp_path: Path, module: str, words: str, ex
 
 
 def test_errors_as_json(admin: Admin) -> None:
-    for words in (("get", "t", "k", "--admin", NOBODY), ("get", "t")):
+    for words in (("get", "t", "k", "--admin", UNREACHABLE), ("get", "t")):
         ended = admin(*words, "--format=json")
         said = json.loads(ended.err)
         assert set(said) == {"error", "code", "remedy", "detail"}
@@ -112,10 +112,10 @@ def test_errors_as_json(admin: Admin) -> None:
 
 @pytest.mark.parametrize("verb", ["cluster-info", "cluster-status", "stats", "snapshot", "pause-writes"])
 def test_no_server_answers(admin: Admin, verb: str) -> None:
-    ended = admin(verb, "--admin", NOBODY)
+    ended = admin(verb, "--admin", UNREACHABLE)
     assert ended.code == 8
     assert ended.err == (
-        f"neumann-admin: no node responds at {NOBODY}: Connection refused; "
+        f"neumann-admin: no node responds at {UNREACHABLE}: Connection refused; "
         "is neumann running there? --admin or NEUMANN_ADMIN names another node\n"
     )
 

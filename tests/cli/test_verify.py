@@ -52,9 +52,9 @@ def test_one_flipped_bit_is_found(admin: Admin, data: Path, pattern: str, offset
     before = files(data)
     ended = admin("verify-checksums", "--data-dir", data, "--format", "json")
     assert ended.code == 5
-    named = {damage["path"] for damage in ended.json["damage"]}
+    named = {corruption["path"] for corruption in ended.json["damage"]}
     assert named & {str(path), str(path.parent)}
-    assert all(damage["remedy"] for damage in ended.json["damage"])
+    assert all(corruption["remedy"] for corruption in ended.json["damage"])
     assert "CORRUPT" in admin("verify-checksums", "--data-dir", data).out
     assert files(data) == before
 
@@ -84,18 +84,18 @@ def test_a_fifo_in_place_of_a_file_is_not_waited_for(admin: Admin, data: Path, p
 def test_damage_in_the_log_names_offset_and_entries(admin: Admin, data: Path) -> None:
     path = find(data, "raft/wal/*.wal")
     flip(path, path.stat().st_size - 1)
-    damage = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
-    assert damage[0]["path"] == str(path)
-    assert damage[0]["offset"] > 64
-    assert damage[0]["first_index"] > 1
+    corruption = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
+    assert corruption[0]["path"] == str(path)
+    assert corruption[0]["offset"] > 64
+    assert corruption[0]["first_index"] > 1
 
 
 def test_missing_and_short_files_are_found(admin: Admin, data: Path) -> None:
     segments = sorted((data / "raft/wal").glob("*.wal"))
     segments[1].unlink()
-    damage = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
-    assert [one["path"] for one in damage] == [str(segments[2])]
-    assert "continues entry" in damage[0]["message"]
+    corruption = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
+    assert [one["path"] for one in corruption] == [str(segments[2])]
+    assert "continues entry" in corruption[0]["message"]
     segments[2].write_bytes(segments[2].read_bytes()[:-10])
     assert admin("verify-checksums", "--data-dir", data).code == 5
 
@@ -307,8 +307,8 @@ def test_a_snapshot_without_its_manifest_in_a_repository(admin: Admin, repo: Pat
     manifest.unlink()
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
     assert ended.code == 5
-    [damage] = ended.json["damage"]
-    assert damage["path"] == str(manifest.parent) and "its manifest is missing" in damage["message"]
+    [corruption] = ended.json["damage"]
+    assert corruption["path"] == str(manifest.parent) and "its manifest is missing" in corruption["message"]
     assert ended.json["scope"]["log"]["files"] and len(ended.json["snapshots"]) == 2
 
 

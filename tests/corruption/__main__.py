@@ -48,8 +48,8 @@ def change(path: Path, offset: int, mask: int) -> None:
 def is_named(data_dir: Path, path: Path, patch: pytest.MonkeyPatch) -> bool:
     """Whether `neumann-admin verify-checksums` names the file and exits with 5."""
     ended = run_admin(("verify-checksums", "--data-dir", data_dir, "--format", "json"), {}, patch)
-    damaged = [Path(damage["path"]) for damage in ended.json["damage"]]
-    return ended.code == 5 and any(one.exists() and one.samefile(path) for one in damaged)
+    corrupt = [Path(corruption["path"]) for corruption in ended.json["damage"]]
+    return ended.code == 5 and any(one.exists() and one.samefile(path) for one in corrupt)
 
 
 def campaign(root: Path, flips: int, seed: int, budget_s: float) -> int:

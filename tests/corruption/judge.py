@@ -58,14 +58,14 @@ def named(disk: SimDisk, path: str) -> bool:
     if path.startswith(ARCHIVE):
         return path in _archive_damage(disk)
     inode = disk.stat(path).inode
-    damaged = [one for one in verify_directory(disk, ROOT).damage if disk.exists(one.path)]
-    assert all(one.remedy and one.path in one.message for one in damaged)
-    return any(disk.stat(one.path).inode == inode for one in damaged)
+    corrupt = [one for one in verify_directory(disk, ROOT).corruption if disk.exists(one.path)]
+    assert all(one.remedy and one.path in one.message for one in corrupt)
+    return any(disk.stat(one.path).inode == inode for one in corrupt)
 
 
 def anything_named(disk: SimDisk) -> bool:
     """Whether verify-checksums finds any damage."""
-    return bool(verify_directory(disk, ROOT).damage)
+    return bool(verify_directory(disk, ROOT).corruption)
 
 
 def _archive_damage(disk: SimDisk) -> set[str]:
@@ -105,7 +105,7 @@ def serve(disk: SimDisk, config: Config, truth: Truth) -> Served:
         unreadable += 1
     if unreadable:
         return Served.UNREADABLE
-    return Served.UNUSED if verify_directory(copy, ROOT).damage else Served.REPAIRED
+    return Served.UNUSED if verify_directory(copy, ROOT).corruption else Served.REPAIRED
 
 
 def _open(disk: SimDisk, config: Config) -> DurableState:

@@ -20,7 +20,7 @@ from tests.crash.witness import LIMIT_S, Witness
 from tests.sim.machine import Machine, Rotten
 
 
-def damage(machine: Machine, how: str) -> int:
+def corruption(machine: Machine, how: str) -> int:
     """Damage the marker of the newest manifest, and return that manifest's index. Either flip a bit in its
     header and one in the next frame's header, which repeats its chain value; or cut the file inside it."""
     disk, paths = machine.disk, machine.paths
@@ -80,7 +80,7 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
         await world.write(first, 2)
         await world.settled()
         await world.stop(watched)
-        index = damage(watched, how)
+        index = corruption(watched, how)
         await world.write(first, 3)
         watched.rotten["of the log"] = Rotten("segment", 0)
         await world.start(watched)
@@ -111,7 +111,7 @@ def test_a_sole_voter_refuses_and_names_wal_replay() -> None:
         await world.write(machine, 2)
         await world.settled()
         await world.stop(machine)
-        damage(machine, "flipped")
+        corruption(machine, "flipped")
         before = log_of(machine)
         with pytest.raises(Corrupt, match="can't be resumed") as refused:
             await world.start(machine)

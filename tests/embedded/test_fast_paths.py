@@ -14,7 +14,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Put
-from neumann.env import lane
+from neumann.env import io_thread
 from neumann.env.loop_thread import LoopThread
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.node.direct import read_now
@@ -80,7 +80,7 @@ async def test_only_a_fast_disk_is_synced_on_the_loop(tmp_path, monkeypatch, fas
             threads.append(threading.current_thread())
         fdatasync(fd)
 
-    monkeypatch.setattr(lane, "_FAST_S", fast_s)
+    monkeypatch.setattr(io_thread, "_FAST_S", fast_s)
     async with neumann.open(tmp_path) as db:
         monkeypatch.setattr(os, "fdatasync", observed)
         for number in range(1, 25):
@@ -113,7 +113,7 @@ def fast_disk(monkeypatch):
             syncs.append(fd)
         fdatasync(fd)
 
-    monkeypatch.setattr(lane, "_FAST_S", 60.0)
+    monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
     monkeypatch.setattr(os, "fdatasync", observed)
     return syncs
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from neumann.errors import Corrupt
 from neumann.format import frame, limits, special
 from neumann.format.checksum import crc32c
-from neumann.format.frame import HEADER_BYTES, Frame, FrameDamaged, Kind
+from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, Kind
 from tests.format import strategies
 from tests.format.examples import FRAMES
 
@@ -55,21 +55,21 @@ def test_every_flipped_bit_is_found(number: int) -> None:
         for bit in range(8):
             changed = bytearray(data)
             changed[offset] ^= 1 << bit
-            with pytest.raises(FrameDamaged) as damaged:
+            with pytest.raises(CorruptFrame) as corrupt:
                 frame.decode(bytes(changed))
             is_body = offset >= HEADER_BYTES
-            assert damaged.value.what == ("body" if is_body else "header")
-            assert damaged.value.header == (FRAMES[number].header if is_body else None)
+            assert corrupt.value.what == ("body" if is_body else "header")
+            assert corrupt.value.header == (FRAMES[number].header if is_body else None)
 
 
 @pytest.mark.parametrize("number", range(len(FRAMES)))
 def test_every_shorter_length_is_found(number: int) -> None:
     data = FRAMES[number].data
     for size in range(len(data)):
-        with pytest.raises(FrameDamaged) as damaged:
+        with pytest.raises(CorruptFrame) as corrupt:
             frame.decode(data[:size])
-        assert damaged.value.what == "short"
-        with pytest.raises(FrameDamaged):
+        assert corrupt.value.what == "short"
+        with pytest.raises(CorruptFrame):
             frame.decode_run(FRAMES[0].data + data[:size] if size else data[:1])
 
 
@@ -89,14 +89,14 @@ def test_every_shorter_length_is_found(number: int) -> None:
 )
 def test_impossible_fields_under_good_checksums(change: dict[int, bytes]) -> None:
     assert frame.decode(forged({})) == FRAMES[1]
-    with pytest.raises(FrameDamaged, match="impossible"):
+    with pytest.raises(CorruptFrame, match="impossible"):
         frame.decode(forged(change))
 
 
 @settings(deadline=None, max_examples=30)
 @given(data=st.binary(max_size=200))
 def test_any_bytes_are_no_frame(data: bytes) -> None:
-    with pytest.raises(FrameDamaged):
+    with pytest.raises(CorruptFrame):
         frame.decode(data)
 
 

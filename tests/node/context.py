@@ -12,7 +12,7 @@ from neumann.format.message import Message, Status
 from neumann.format.names import Paths
 from neumann.format.special import Special
 from neumann.replica.replica import FailOnError
-from neumann.upkeep.context import Context, Lanes
+from neumann.upkeep.context import Context, IoThreads
 from neumann.upkeep.metrics import Metrics
 from neumann.wal import Synced
 
@@ -26,13 +26,13 @@ class LoneContext(Context):
         self.config = config
         self.paths = Paths(config.node.data_dir)
         self.metrics = Metrics()
-        self.lanes = Lanes(*(env.lane(name) for name in Lanes._fields))
+        self.io_threads = IoThreads(*(env.io_thread(name) for name in IoThreads._fields))
         self.failures: list[BaseException] = []
 
     def close(self) -> None:
         """End the lanes."""
-        for lane in self.lanes:
-            lane.close()
+        for io_thread in self.io_threads:
+            io_thread.close()
 
     @property
     def serves(self) -> bool:
@@ -43,7 +43,7 @@ class LoneContext(Context):
         return self.raft.role == "leader"
 
     @property
-    def stood_still(self) -> bool:
+    def has_stalled(self) -> bool:
         return False
 
     def write_gate(self) -> NeumannError | None:

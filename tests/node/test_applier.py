@@ -69,7 +69,7 @@ class Alone:
         last = frame.header.last_index
         await until(lambda: bool(self.failures) or self.applier.applied_index == last, "it is applied")
         read: list[object] = []
-        self.context.lanes.read.submit(lambda: None, lambda *_: read.append(1))
+        self.context.io_threads.read.submit(lambda: None, lambda *_: read.append(1))
         await until(lambda: bool(read), "all reads before this one have ended")
         await until(lambda: not self.applier._scheduled, "no other turn follows")
         assert not self.failures and self.applier.applied_index == last

@@ -14,8 +14,8 @@ from neumann.config import Config
 from neumann.errors import BackPressure
 from neumann.format.command import row_key
 from neumann.node.node import Node
-from neumann.replica.answers import FutureSink
 from neumann.replica.applier import Applier
+from neumann.replica.responses import FutureSink
 from neumann.store.store import COLD
 from tests.node.nodes import cluster, config_of, leads, one_node, put, until
 
@@ -144,7 +144,7 @@ async def test_reads_that_wait_for_the_disk_count(tmp_path: Path, stale: bool) -
         assert replica is not None
         store, reader = replica.store, replica.reader
         await until(lambda: store.peek(row) is COLD, "it is in a table")
-        replica.lanes.read.submit(gate.wait, lambda *_: None)
+        replica.io_threads.read.submit(gate.wait, lambda *_: None)
         sinks = [FutureSink() for _ in range(200)]
         try:
             for sink in sinks:

@@ -145,12 +145,12 @@ def test_the_lag_is_that_of_the_oldest_entry_that_is_not_archived() -> None:
     for index, time_ns in ((1, SECOND), (2, SECOND + 1), (3, SECOND + 2), (4, 5 * SECOND)):
         samples.note(FrameHeader(index, index, 1, Kind.DATA, time_ns, 0, 0, 0, 0), 100 * SECOND + time_ns)
     now = (7 * SECOND, 107 * SECOND)
-    assert samples.age_behind_ns(0, *now) == 6 * SECOND
-    assert samples.age_behind_ns(2, *now) == 6 * SECOND
-    assert samples.age_behind_ns(3, *now) == 2 * SECOND
-    assert samples.age_behind_ns(3, 0, now[1]) == 2 * SECOND, "the wall clock was set back"
-    assert samples.age_behind_ns(3, 9999 * SECOND, now[1]) == 2 * SECOND, "the wall clock jumped ahead"
-    assert samples.age_behind_ns(4, *now) == 0
+    assert samples.age_after_ns(0, *now) == 6 * SECOND
+    assert samples.age_after_ns(2, *now) == 6 * SECOND
+    assert samples.age_after_ns(3, *now) == 2 * SECOND
+    assert samples.age_after_ns(3, 0, now[1]) == 2 * SECOND, "the wall clock was set back"
+    assert samples.age_after_ns(3, 9999 * SECOND, now[1]) == 2 * SECOND, "the wall clock jumped ahead"
+    assert samples.age_after_ns(4, *now) == 0
 
 
 def test_the_lag_grows_as_long_as_the_archive_fails(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,10 +160,10 @@ def test_the_lag_grows_as_long_as_the_archive_fails(monkeypatch: pytest.MonkeyPa
     for second in range(1, 101):
         for index, kind in ((2 * second, Kind.DATA), (2 * second + 1, Kind.MARKER)):
             samples.note(FrameHeader(index, index, 1, kind, second * SECOND, 0, 0, 0, 0), second * SECOND)
-        assert samples.age_behind_ns(0, 101 * SECOND, 101 * SECOND) == 100 * SECOND
-        assert samples.entries_behind(0) == second
-    assert samples.entries_behind(201) == 0, "the newest is exact"
-    ages = [samples.age_behind_ns(2 * s + 1, 101 * SECOND, 101 * SECOND) / SECOND for s in range(1, 101)]
+        assert samples.age_after_ns(0, 101 * SECOND, 101 * SECOND) == 100 * SECOND
+        assert samples.entries_after(0) == second
+    assert samples.entries_after(201) == 0, "the newest is exact"
+    ages = [samples.age_after_ns(2 * s + 1, 101 * SECOND, 101 * SECOND) / SECOND for s in range(1, 101)]
     assert ages == sorted(ages, reverse=True) and ages[-1] == 0
     assert all(100 - s <= age <= 101 for s, age in enumerate(ages, 1)), "never less than it is"
 
@@ -176,14 +176,14 @@ def test_entries_are_counted_from_the_start_of_a_long_outage(monkeypatch: pytest
     for index in range(1, 101):
         kind = Kind.MARKER if index % 2 == 0 else Kind.DATA
         samples.note(FrameHeader(index, index, 1, kind, SECOND, 0, 0, 0, 0), SECOND)
-    assert samples.entries_behind(2) == 49
+    assert samples.entries_after(2) == 49
 
 
 def test_the_lag_of_entries_from_before_this_start_begins_with_their_age() -> None:
     samples = ArchiveLag()
     samples.note(FrameHeader(1, 1, 1, Kind.DATA, 5 * SECOND, 0, 0, 0, 0))
-    assert samples.age_behind_ns(0, 7 * SECOND, 50 * SECOND) == 2 * SECOND
-    assert samples.age_behind_ns(0, 0, 53 * SECOND) == 5 * SECOND
+    assert samples.age_after_ns(0, 7 * SECOND, 50 * SECOND) == 2 * SECOND
+    assert samples.age_after_ns(0, 0, 53 * SECOND) == 5 * SECOND
 
 
 async def test_a_backlog_above_the_limit_is_dropped_if_configured(tmp_path: Path) -> None:

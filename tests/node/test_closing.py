@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from neumann.format import node_files
-from neumann.replica.answers import end_all
+from neumann.replica.responses import end_all
 from neumann.wal import TwoSlotFile
 from tests.node.nodes import config_of, leads, one_node, start, until, write_rows
 

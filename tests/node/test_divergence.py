@@ -108,7 +108,7 @@ def _published(node: Node) -> tuple[list[str], str]:
 async def _comes_to_rest(replica: Replica) -> None:
     await until(lambda: replica.durability.batch is None, "the log is synced")
     await replica.snapshots.checkpointer.drain()
-    await replica.lanes.io.run(lambda: None)
+    await replica.io_threads.io.run(lambda: None)
 
 
 async def test_a_diverged_replica_publishes_no_snapshot(tmp_path: Path) -> None:
@@ -159,13 +159,13 @@ async def test_a_queued_snapshot_is_not_published_after_a_failure(tmp_path: Path
     async with one_node(config_of(tmp_path)) as node:
         replica = _replica_of(node)
         await write_rows(node, range(100))
-        before, lane = _published(node), replica.lanes.io
+        before, io_thread = _published(node), replica.io_threads.io
 
         def ends(work: Callable[[], Any], done: DoneCallback) -> None:
             replica.fail(StorageFailed("the disk of the log is gone"))
-            lane.submit(work, done)
+            io_thread.submit(work, done)
 
-        with patch.object(replica.snapshots, "_io_lane", SimpleNamespace(submit=ends)):
+        with patch.object(replica.snapshots, "_io_thread", SimpleNamespace(submit=ends)):
             asked = asyncio.create_task(node.snapshot())
             assert isinstance(await node.failed, StorageFailed)
         asked.cancel()

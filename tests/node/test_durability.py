@@ -174,7 +174,7 @@ async def test_the_sync_mark_never_points_beyond_the_durable_log(tmp_path: Path)
     file.read()
     gate = threading.Event()
     keeper = SyncMarkWriter(context, file, written)
-    context.lanes.mark.submit(lambda: gate.wait(10), lambda *_: None)
+    context.io_threads.mark.submit(lambda: gate.wait(10), lambda *_: None)
     keeper.synced(1, 20, 60, 1, 0)
     await until(lambda: keeper._in_flight is not None, "the mark is being written")
     lowered: list[object] = []

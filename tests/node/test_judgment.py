@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from neumann.node.judgment import Holding, only_here, way_on
-from neumann.node.startup import Action, Answer, DiskState, GivenUp, remedy_elsewhere
+from neumann.node.startup import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
 MEMBER = Holding(1, (3, 40), member=True, votes=True, data_dir="/d")
@@ -25,19 +25,19 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
 
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
-    damaged = MEMBER._replace(votes=False)
-    said = way_on({"n1": MEMBER, "n2": damaged}, {"n3": "h:1"}, "")
+    corrupt = MEMBER._replace(votes=False)
+    said = way_on({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
     assert "if n3 is permanently lost" in said and "they are a majority" not in said
 
 
 def test_a_damaged_state_begins_no_cluster() -> None:
     """Bug: the node with the newest entry was named, and init-cluster then refused its damaged table."""
-    damaged = MEMBER._replace(end=(3, 50), whole=False)
-    said = way_on({"n1": damaged, "n2": MEMBER._replace(votes=False), "n3": Holding()}, {}, "")
+    corrupt = MEMBER._replace(end=(3, 50), whole=False)
+    said = way_on({"n1": corrupt, "n2": MEMBER._replace(votes=False), "n3": Holding()}, {}, "")
     assert said.startswith(
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
-    said = way_on({"n1": damaged, "n2": Holding()}, {"n3": "h:1"}, "")
+    said = way_on({"n1": corrupt, "n2": Holding()}, {"n3": "h:1"}, "")
     assert said.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
     assert "neumann-admin" not in said and "docs/runbook.md" in said
 
@@ -61,4 +61,4 @@ def test_a_rejoin_names_what_it_costs() -> None:
 
 
 def test_beside_a_damaged_state_no_empty_cluster_is_advised() -> None:
-    assert remedy_elsewhere({"n2": "h:1", "n3": "h:2"}, {"n2": Answer("n2")}, "") == ""
+    assert remedy_elsewhere({"n2": "h:1", "n3": "h:2"}, {"n2": PeerReport("n2")}, "") == ""

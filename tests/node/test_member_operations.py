@@ -12,7 +12,7 @@ import pytest
 from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node import operations, status
 from neumann.node.forwarding import FORWARDED_WRITE
-from neumann.replica.answers import FutureSink
+from neumann.replica.responses import FutureSink
 from tests.node.nodes import (
     Running,
     cluster,

@@ -12,7 +12,7 @@ import pytest
 from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
-from neumann.node.startup import Action, Answer, DiskState, look
+from neumann.node.startup import Action, DiskState, PeerReport, look
 from neumann.recovery.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.node.nodes import (
@@ -52,8 +52,8 @@ def test_a_member_that_moved_rejoins() -> None:
 
 
 def test_where_all_moved_the_newest_log_goes_on() -> None:
-    behind = Answer("n2", vote=True, history=OLD, end=(3, 39), votes=False)
-    ahead = Answer("n3", vote=True, history=OLD, end=(4, 7), votes=False)
+    behind = PeerReport("n2", vote=True, history=OLD, end=(3, 39), votes=False)
+    ahead = PeerReport("n3", vote=True, history=OLD, end=(4, 7), votes=False)
     decision = choose(MOVED, behind, ahead)
     assert decision.remedy == (
         "stop n3; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 7 on n3; start n3"

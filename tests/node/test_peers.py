@@ -47,7 +47,7 @@ async def test_frames_for_a_follower_far_behind_are_read_once(tmp_path: Path) ->
             again = running[running.index(behind)] = await start(behind.node.config)
             await until(lambda: sent > _HEARTBEATS, "heartbeats while it is read")
             async with asyncio.timeout(5.0):
-                await replica.lanes.read.run(lambda: "a client's read waits for none of it")
+                await replica.io_threads.read.run(lambda: "a client's read waits for none of it")
             released.set()
             end = replica.raft.last.index
             await until(

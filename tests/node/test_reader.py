@@ -25,8 +25,8 @@ from neumann.format.command import row_key
 from neumann.format.node_files import Identity
 from neumann.machine.state import MachineState
 from neumann.replica import reader
-from neumann.replica.answers import FutureSink
 from neumann.replica.reader import READ_INDEX, Reader
+from neumann.replica.responses import FutureSink
 from neumann.runtime import real_env
 from neumann.store.store import LsmTree
 from neumann.upkeep.repair import Repair
@@ -242,13 +242,13 @@ async def test_a_follower_serves_gets_scans_and_queries_itself(
     """Bug: a follower sent each get to the leader, which then had all the work. Now one question to the
     leader serves many reads."""
     asked = Counter[str]()
-    ask = reader.ask_leader
+    ask = reader.request_read_index
 
     async def count(net: Any, *rest: Any) -> int:
         asked["questions"] += 1
         return await ask(net, *rest)
 
-    monkeypatch.setattr(reader, "ask_leader", count)
+    monkeypatch.setattr(reader, "request_read_index", count)
     async with cluster(tmp_path) as running:
         leader = next(one.node for one in running if leads(one.node))
         follower = followers(running)[0].node

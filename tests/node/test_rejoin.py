@@ -10,8 +10,8 @@ import pytest
 
 from neumann.errors import BadInput, RefusedByState
 from neumann.node import rejoin
-from neumann.node.rejoin import leader_to_ask, refusal
-from neumann.node.startup import Answer, DiskState
+from neumann.node.rejoin import consenting_leader, refusal
+from neumann.node.startup import DiskState, PeerReport
 from neumann.replica.peers import SILENT_TIMEOUTS
 from tests.node.nodes import (
     Running,
@@ -31,7 +31,7 @@ VOTER_DISK = DiskState(vote=True, history=OLD)
 SOLE = VOTER_DISK._replace(sole_voter=True)
 
 
-def allowed(on_disk: DiskState, *answers: Answer, is_stopped: bool = False) -> bool:
+def allowed(on_disk: DiskState, *answers: PeerReport, is_stopped: bool = False) -> bool:
     return refusal(on_disk, "n1", {a.node_id: a for a in answers}, is_stopped=is_stopped) is None
 
 
@@ -45,7 +45,7 @@ def test_a_new_learner_does_not_prove_a_removal() -> None:
     """Bug: a new learner knows only the configuration with which the cluster began. One of two voters was not
     in it yet and gave up its state, so nobody could be elected any more."""
     voters = frozenset({"n1", "n2", "n3"})
-    learner = Answer(
+    learner = PeerReport(
         "n3", vote=True, history=OLD, leader="n2", leader_address="h:2", members=frozenset({"n2"})
     )
     needed = leader()._replace(members=voters, members_index=9)
@@ -69,7 +69,7 @@ def test_a_state_may_go_if_another_history_is_served(on_disk: DiskState) -> None
 
 
 def test_a_state_stays_if_nobody_else_leads() -> None:
-    voting = Answer("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
     assert not allowed(VOTER_DISK, voting)
     assert not allowed(VOTER_DISK, voting, is_stopped=True), "it may vote with this node"
     assert not allowed(VOTER_DISK)
@@ -83,13 +83,13 @@ def test_only_a_stopped_node_of_a_stopped_cluster_needs_no_consent() -> None:
 
 def test_the_leader_of_the_same_history_has_to_agree() -> None:
     spares, needs = leader("n2")._replace(spares=frozenset({"n1"})), leader("n3")
-    assert leader_to_ask(VOTER_DISK, "n1", {"n2": needs, "n3": spares}) is spares
-    assert leader_to_ask(VOTER_DISK, "n1", {"n3": needs}) is needs, "it may have been removed"
-    assert leader_to_ask(VOTER_DISK, "n1", {"n2": spares, "n3": leader(history=NEW)}) is None
-    assert leader_to_ask(VOTER_DISK._replace(vote=False), "n1", {"n2": spares}) is None, (
+    assert consenting_leader(VOTER_DISK, "n1", {"n2": needs, "n3": spares}) is spares
+    assert consenting_leader(VOTER_DISK, "n1", {"n3": needs}) is needs, "it may have been removed"
+    assert consenting_leader(VOTER_DISK, "n1", {"n2": spares, "n3": leader(history=NEW)}) is None
+    assert consenting_leader(VOTER_DISK._replace(vote=False), "n1", {"n2": spares}) is None, (
         "it has no vote to lose"
     )
-    assert leader_to_ask(VOTER_DISK, "n1", {}) is None
+    assert consenting_leader(VOTER_DISK, "n1", {}) is None
 
 
 def _leader(running: list[Running]) -> Running:

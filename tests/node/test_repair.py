@@ -117,12 +117,12 @@ async def test_a_scan_over_several_damaged_tables_waits_for_each(tmp_path: Path)
     async with cluster(tmp_path) as running:
         await with_a_snapshot(running)
         follower = await with_a_snapshot(running)
-        damaged = tables(tmp_path, follower.node.config.node.id)
-        good = [path.read_bytes() for path in damaged]
-        for path in damaged:
+        corrupt = tables(tmp_path, follower.node.config.node.id)
+        good = [path.read_bytes() for path in corrupt]
+        for path in corrupt:
             flip(path, 100)
-        assert len(damaged) > 1 and len(await keys_of(follower.node)) == ROWS
-        assert [path.read_bytes() for path in damaged] == good
+        assert len(corrupt) > 1 and len(await keys_of(follower.node)) == ROWS
+        assert [path.read_bytes() for path in corrupt] == good
 
 
 async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: Path) -> None:
@@ -145,16 +145,16 @@ async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> 
         follower = await with_a_snapshot(running)
         node, node_id = follower.node, follower.node.config.node.id
         manifest = max((tmp_path / node_id / "store").glob("*.manifest"), key=lambda p: p.stat().st_mtime)
-        damaged = [sealed(tmp_path, node_id)[0], tables(tmp_path, node_id)[0], manifest]
-        good = [path.read_bytes() for path in damaged]
-        for path in damaged:
+        corrupt = [sealed(tmp_path, node_id)[0], tables(tmp_path, node_id)[0], manifest]
+        good = [path.read_bytes() for path in corrupt]
+        for path in corrupt:
             flip(path, 90)
         assert node.scrub(begin=True)["running"]
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
         said = node.scrub()
         assert (said["damaged"], said["unrepaired"]) == (3, 0) and said["last_success"]
-        assert {entry["path"] for entry in said["damage"]} == {str(path) for path in damaged}
-        assert [path.read_bytes() for path in damaged] == good
+        assert {entry["path"] for entry in said["damage"]} == {str(path) for path in corrupt}
+        assert [path.read_bytes() for path in corrupt] == good
         assert node.gauges()["scrub_last_success_timestamp_seconds"] > 0
         node.scrub(begin=True)
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
@@ -263,10 +263,10 @@ async def test_a_repair_does_not_bring_back_a_dropped_segment(tmp_path: Path) ->
             return has_gone
 
         replica.repair.segments.read = while_it_comes  # type: ignore[method-assign]
-        damage = Corrupt("planted", detail={"path": str(path)})
-        assert not await replica.repair.mend(damage) and not path.exists()
+        corruption = Corrupt("planted", detail={"path": str(path)})
+        assert not await replica.repair.repair_file(corruption) and not path.exists()
         assert not list((tmp_path / follower.config.node.id / "scratch/repair").iterdir())
-        assert not await replica.repair.mend(damage), "nor is it asked for again"
+        assert not await replica.repair.repair_file(corruption), "nor is it asked for again"
 
 
 async def test_a_segment_that_is_dropped_during_a_scrub_is_not_reported(tmp_path: Path) -> None:
@@ -344,7 +344,7 @@ async def test_a_scrub_that_is_requested_during_the_start_is_made(tmp_path: Path
         await node.snapshot()
         assert node.replica is not None
         replica = node.replica
-        scrub = Scrub(replica, replica.repair, replica.scrub._damaged_files, is_urgent=False)
+        scrub = Scrub(replica, replica.repair, replica.scrub._corrupt_files, is_urgent=False)
         scrub.ask()
         scrub.start()
         try:
@@ -389,8 +389,8 @@ async def test_a_node_does_not_wait_for_a_file_that_no_peer_can_give(
         running.remove(follower)
         await follower.stop()
         shutil.rmtree(tmp_path / follower.node.config.node.id / "raft/snapshots")
-        damaged = sorted((tmp_path / follower.node.config.node.id).glob(what))
-        for path in damaged:
+        corrupt = sorted((tmp_path / follower.node.config.node.id).glob(what))
+        for path in corrupt:
             if how == "flipped":
                 flip(path, 20)
             else:
@@ -400,7 +400,7 @@ async def test_a_node_does_not_wait_for_a_file_that_no_peer_can_give(
         running.append(back)
         if what == "store/*.manifest":
             await until(lambda: "neumann-admin rejoin" in back.node.serving()[2], "it says what to do")
-            assert any(str(path) in back.node.serving()[1] for path in damaged)
+            assert any(str(path) in back.node.serving()[1] for path in corrupt)
             await back.node.rejoin()
         await until(lambda: back.node.serving()[0], "it serves")
 

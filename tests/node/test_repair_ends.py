@@ -18,7 +18,7 @@ from neumann.format.command import ABSENT, encode_put, pack_value
 from neumann.format.names import Paths
 from neumann.runtime import real_env
 from neumann.upkeep.metrics import Metrics
-from neumann.upkeep.repair import Repair, _DamagedFile
+from neumann.upkeep.repair import Repair, _CorruptFile
 from tests.node.nodes import TIMEOUT_S, cluster, leads, until
 from tests.node.test_repair import flip, tables, with_a_snapshot
 
@@ -76,7 +76,7 @@ async def _with_a_peer_that_hangs(root: Path) -> AsyncIterator[tuple[Repair, Cor
     paths = Paths(str(root))
     repair = Repair(env, paths, Metrics(), ["peer:1"])
 
-    async def hangs(_: _DamagedFile, __: str) -> None:
+    async def hangs(_: _CorruptFile, __: str) -> None:
         await asyncio.sleep(10 * TIMEOUT_S)
 
     repair._fetch = hangs  # type: ignore[method-assign]
@@ -91,14 +91,14 @@ async def _with_a_peer_that_hangs(root: Path) -> AsyncIterator[tuple[Repair, Cor
 async def test_waiting_reads_hear_that_the_repair_has_stopped(tmp_path: Path, turns: int) -> None:
     """Bug: work that waited for a repair was forgotten, so a get during an install or a rejoin was never
     answered. Coroutines that awaited a repair were cancelled, although nobody had cancelled them."""
-    async with _with_a_peer_that_hangs(tmp_path) as (repair, damage):
+    async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
         told: list[tuple[Any, BaseException | None]] = []
 
         def read() -> Any:
-            raise damage
+            raise corruption
 
         async def reading() -> Any:
-            raise damage
+            raise corruption
 
         repair.submit(_AtOnce(), read, lambda *said: told.append(said))
         awaiting = asyncio.create_task(repair.read_with_repair(reading))
@@ -111,21 +111,21 @@ async def test_waiting_reads_hear_that_the_repair_has_stopped(tmp_path: Path, tu
             await awaiting
         assert isinstance(failure.value, Unavailable if turns else Corrupt)
         repair.submit(_AtOnce(), read, lambda *said: told.append(said))
-        assert told[1:] == [(None, damage)], "and who comes later"
+        assert told[1:] == [(None, corruption)], "and who comes later"
 
 
 async def test_waiting_reads_hear_of_an_unexpected_error(tmp_path: Path) -> None:
     """Bug: only neumann's own errors and those of the system ended the waiting. Any other error was only
     logged."""
-    async with _with_a_peer_that_hangs(tmp_path) as (repair, damage):
+    async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
         told: list[tuple[Any, BaseException | None]] = []
         planted = ValueError("planted")
 
-        async def fails(_: _DamagedFile, __: str) -> None:
+        async def fails(_: _CorruptFile, __: str) -> None:
             raise planted
 
         def read() -> Any:
-            raise damage
+            raise corruption
 
         repair._fetch = fails  # type: ignore[method-assign]
         repair.submit(_AtOnce(), read, lambda *said: told.append(said))
@@ -138,15 +138,15 @@ async def test_a_read_waits_for_the_repair_of_several_files(tmp_path: Path) -> N
     """Bug: the second damaged file was not repaired. A scan was refused, and an apply that needed the rows
     ended the node, although a peer had both files."""
     async with _with_a_peer_that_hangs(tmp_path) as (repair, _):
-        damaged = [f"{tmp_path}/store/{names.table_name(bytes([n]) * 32)}" for n in range(3)]
+        corrupt = [f"{tmp_path}/store/{names.table_name(bytes([n]) * 32)}" for n in range(3)]
 
-        async def fetched(asked: _DamagedFile, _: str) -> None:
+        async def fetched(asked: _CorruptFile, _: str) -> None:
             if asked.path != again:
-                damaged.remove(asked.path)
+                corrupt.remove(asked.path)
 
         def read() -> str:
-            if damaged:
-                raise Corrupt("rotten", detail={"path": damaged[0]})
+            if corrupt:
+                raise Corrupt("rotten", detail={"path": corrupt[0]})
             return "rows"
 
         async def reading() -> str:
@@ -159,11 +159,11 @@ async def test_a_read_waits_for_the_repair_of_several_files(tmp_path: Path) -> N
             return told[0]
 
         repair._fetch = fetched  # type: ignore[method-assign]
-        files, again = list(damaged), ""
+        files, again = list(corrupt), ""
         assert await repair.read_with_repair(reading) == "rows"
-        damaged += files
+        corrupt += files
         assert await submitted() == ("rows", None)
-        damaged, again = list(files), files[2]
+        corrupt, again = list(files), files[2]
         with pytest.raises(Corrupt, match="rotten"):
             await repair.read_with_repair(reading)
         result, error = await submitted()

@@ -14,7 +14,7 @@ from neumann.format.command import ABSENT, encode_open, encode_put, pack_value, 
 from neumann.format.ids import VOTER
 from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
-from neumann.replica.answers import FutureSink
+from neumann.replica.responses import FutureSink
 from tests.node.nodes import (
     config_of,
     configs_of,

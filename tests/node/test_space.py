@@ -61,7 +61,7 @@ async def test_a_voter_that_takes_nothing_is_none_to_count_on(tmp_path: Path) ->
         assert replica is not None and follower.replica is not None
         await until(lambda: verdict(replica, None)[0] == "SAFE", "all is well")
         room = threading.Event()
-        follower.replica.lanes.wal.submit(room.wait, lambda *_: None)
+        follower.replica.io_threads.wal.submit(room.wait, lambda *_: None)
         try:
             await write_rows(leading, range(5))
             await until(lambda: "cannot keep up" in verdict(replica, None)[1], "it is missed")

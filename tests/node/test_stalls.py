@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from neumann.config import SnapshotConfig
-from neumann.env import Env, File, Lane
+from neumann.env import Env, File, IoThread
 from neumann.env.disk import RealDisk, RealFile
+from neumann.env.io_thread import RealIoThread
 from neumann.env.jobs import RealJobs
-from neumann.env.lane import RealLane
 from neumann.errors import NeumannError
 from neumann.format.command import ABSENT, encode_put, pack_value, row_key
 from neumann.node.node import Node
@@ -44,7 +44,7 @@ class Held:
     def env(self) -> Env:
         env = real_env()
         env.disk, env.jobs = _HeldDisk(self), _HeldJobs(self)
-        env.lane = lambda name: _held_lane(name, self)
+        env.io_thread = lambda name: _held_lane(name, self)
         return env
 
 
@@ -85,10 +85,10 @@ class _HeldJobs(RealJobs):
         return await super().run(function, params)
 
 
-def _held_lane(name: str, held: Held) -> Lane:
-    lane = RealLane(name)
+def _held_lane(name: str, held: Held) -> IoThread:
+    io_thread = RealIoThread(name)
     if name == "read":
-        submit = lane.submit
+        submit = io_thread.submit
 
         def submit_held(work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
             def wait_and_work() -> Any:
@@ -97,8 +97,8 @@ def _held_lane(name: str, held: Held) -> Lane:
 
             submit(wait_and_work, done)
 
-        lane.submit = submit_held  # type: ignore[method-assign]
-    return lane
+        io_thread.submit = submit_held  # type: ignore[method-assign]
+    return io_thread
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
 from neumann.node.rejoin import refusal
-from neumann.node.startup import Action, Answer, Data, Decision, DiskState, decide, look
+from neumann.node.startup import Action, Data, Decision, DiskState, PeerReport, decide, look
 from neumann.recovery import adopt
 from tests.recovery.world import Cluster, segment_files
 from tests.sim.disk import SimDisk
@@ -28,13 +28,15 @@ PEERS = frozenset({"n2", "n3"})
 ALL = frozenset({"n1", "n2", "n3"})
 
 
-def choose(on_disk: DiskState, *answers: Answer, bootstrap: bool = False, node_id: str = "n1") -> Decision:
+def choose(
+    on_disk: DiskState, *answers: PeerReport, bootstrap: bool = False, node_id: str = "n1"
+) -> Decision:
     peers = {peer: f"{peer}:1" for peer in ALL - {node_id}}
     return decide(on_disk, node_id, peers, {a.node_id: a for a in answers}, bootstrap=bootstrap)
 
 
-def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> Answer:
-    return Answer(
+def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> PeerReport:
+    return PeerReport(
         node_id,
         vote=True,
         history=history,
@@ -45,8 +47,8 @@ def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True
     )
 
 
-def empty(node_id: str, data: Data | None = None) -> Answer:
-    return Answer(node_id, data=data, peers=ALL, lists_us=True)
+def empty(node_id: str, data: Data | None = None) -> PeerReport:
+    return PeerReport(node_id, data=data, peers=ALL, lists_us=True)
 
 
 def test_restore_journal_is_finished_first() -> None:
@@ -112,12 +114,12 @@ def test_formation_guard_holds_a_sole_voter_back_while_another_history_is_served
 
 
 def test_formation_guard_counts_another_sole_voter() -> None:
-    other = Answer("n2", vote=True, sole_voter=True, history=AUNT, peers=ALL)
+    other = PeerReport("n2", vote=True, sole_voter=True, history=AUNT, peers=ALL)
     assert choose(DiskState(vote=True, sole_voter=True, history=NEW), other).action is Action.WAIT
 
 
 def test_formation_guard_ignores_leaderless_and_silent_peers() -> None:
-    stale = Answer("n2", vote=True, history=OLD, peers=ALL)
+    stale = PeerReport("n2", vote=True, history=OLD, peers=ALL)
     assert choose(DiskState(vote=True, sole_voter=True, history=NEW), stale).action is Action.RUN
 
 
@@ -193,7 +195,7 @@ def test_the_remedy_is_an_empty_cluster_if_no_peer_has_data() -> None:
 
 
 def test_bootstrap_does_not_form_beside_a_vote() -> None:
-    voting = Answer("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
     assert choose(DiskState(), voting, empty("n3"), bootstrap=True).action is Action.WAIT
 
 
@@ -202,7 +204,7 @@ def test_bootstrap_does_not_form_beside_a_vote() -> None:
 def test_the_remedy_beside_a_vote_that_can_not_lead(on_disk: DiskState, bootstrap: bool) -> None:
     """Bug: two of three disks were lost. The remedy that an empty node printed was init-cluster, which
     created a second, empty cluster beside the only member with data. Or it printed no remedy."""
-    voting = Answer("n2", vote=True, history=OLD, peers=ALL)
+    voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
     for others in ((voting,), (voting, empty("n3"))):
         decision = choose(on_disk, *others, bootstrap=bootstrap)
         assert decision.action is Action.WAIT and decision.reason.startswith("no quorum: n2 has a vote")
@@ -231,7 +233,7 @@ def test_bootstrap_with_data_that_differ_waits() -> None:
 
 
 def test_bootstrap_waits_if_the_configured_peers_differ() -> None:
-    odd = Answer("n2", peers=frozenset({"n1", "n2"}))
+    odd = PeerReport("n2", peers=frozenset({"n1", "n2"}))
     decision = choose(DiskState(), odd, empty("n3"), bootstrap=True)
     assert decision.action is Action.WAIT and "other peers" in decision.reason
 

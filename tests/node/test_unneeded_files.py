@@ -113,7 +113,7 @@ async def test_a_file_that_was_removed_meanwhile_does_not_end_the_pass(tmp_path:
         gone = [store / names.table_name(ref.digest) for ref in older.tables if ref.digest not in known][:1]
         gone.append(store / names.manifest_name(*older.point[:2]))
         gone[0].unlink()
-        discard = node.replica.scrub._damaged_files.discard
+        discard = node.replica.scrub._corrupt_files.discard
         assert [await discard(str(path)) for path in gone] == ["dropped", "dropped"]
         assert await discard(str(tmp_path / "n1/raft/snapshots/1-1/manifest")) == "dropped"
         assert not list((tmp_path / "n1/aside").iterdir())
@@ -248,15 +248,15 @@ async def test_a_segment_stays_while_a_silent_member_may_have_a_copy(tmp_path: P
             )
         segments = [sorted(Path(one.node.paths.wal).iterdir()) for one in running]
         assert len({path.name for listed in segments for path in listed[:1]}) == 1
-        damaged = Path(follower.node.paths.wal, segments[0][0].name)
+        corrupt = Path(follower.node.paths.wal, segments[0][0].name)
         for one in (leading, away.node):
-            Path(one.paths.wal, damaged.name).unlink()
+            Path(one.paths.wal, corrupt.name).unlink()
         running.remove(away)
         await away.stop()
-        flip(damaged, 70)
-        assert (await scrubbed(follower.node))["unrepaired"] == 1 and damaged.exists()
+        flip(corrupt, 70)
+        assert (await scrubbed(follower.node))["unrepaired"] == 1 and corrupt.exists()
         back = await start(away.node.config)
         running.append(back)
         await until(lambda: back.node.serving()[0], "it is there again")
-        assert (await scrubbed(follower.node))["unrepaired"] == 0 and not damaged.exists()
+        assert (await scrubbed(follower.node))["unrepaired"] == 0 and not corrupt.exists()
         assert follower.node.replica is not None and follower.node.replica.wal.base.index <= made["index"]

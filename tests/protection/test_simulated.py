@@ -42,7 +42,7 @@ def test_a_fault_alone(fault):
     ("fault", "owner", "name", "bug"),
     [
         ("blackout", leadership, "LAG_S_MAX", 1e9),
-        ("emptied", leadership.Leadership, "_damage", lambda self, view: ""),
+        ("emptied", leadership.Leadership, "_corruption", lambda self, view: ""),
         ("staging", watch.Watch, "conflict", None),
     ],
     ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from neumann.format.ids import NOBODY, Candidate, LogPoint
+from neumann.format.ids import NO_CANDIDATE, Candidate, LogPoint
 from neumann.format.message import AppendReply, Message, VoteReply
 from neumann.raft import Raft, Ready, invariants, quorum
 
@@ -36,8 +36,8 @@ class Checker:
         self.commit_seen: dict[str, int] = {}
         self.asked: dict[int, int] = {}
         self.votes: dict[tuple[int, bytes], Candidate] = {}
-        self.seen: dict[str, invariants.Moment] = {}
-        self.damaged = False
+        self.seen: dict[str, invariants.Observation] = {}
+        self.corrupt = False
         self.commits = 0
         self.reads = 0
 
@@ -93,7 +93,7 @@ class Checker:
         if core.commit_index > self.commit_index:
             self.commits += 1
             self.commit_index = core.commit_index
-            if core.role == "leader" and not self.damaged:
+            if core.role == "leader" and not self.corrupt:
                 self._check_majority(world, core)
 
     def _check_majority(self, world: World, core: Raft) -> None:
@@ -123,7 +123,7 @@ class Checker:
             assert node.disk.vote[0] >= message.term, f"{node.name}'s vote is not durable"
             if node.disk.vote[0] == message.term:
                 candidate = node.disk.vote[1]
-                assert candidate != NOBODY, "a granted vote names its candidate"
+                assert candidate != NO_CANDIDATE, "a granted vote names its candidate"
                 known = self.votes.setdefault((message.term, node.disk.storage_id), candidate)
                 assert known == candidate, f"{node.name} voted twice in term {message.term}"
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.format.frame import Frame
-from neumann.format.ids import LEARNER, NOBODY, VOTER, Candidate, Configuration, LogPoint, Member
+from neumann.format.ids import LEARNER, NO_CANDIDATE, VOTER, Candidate, Configuration, LogPoint, Member
 
 BASE = LogPoint(0, 0, 0xBA5E)
 
@@ -18,7 +18,7 @@ def storage_of(node_id: str) -> bytes:
 
 def candidate(node_id: str) -> Candidate:
     """That node as a candidate for votes; "" is nobody."""
-    return Candidate(node_id, storage_of(node_id)) if node_id else NOBODY
+    return Candidate(node_id, storage_of(node_id)) if node_id else NO_CANDIDATE
 
 
 def members(voters: str, learners: str = "") -> Configuration:
@@ -46,7 +46,7 @@ class Disk:
     base: LogPoint = BASE
     frames: list[Frame] = field(default_factory=list)
     storage_id: bytes = b""
-    vote: tuple[int, Candidate] = (0, NOBODY)
+    vote: tuple[int, Candidate] = (0, NO_CANDIDATE)
     has_vote: bool = True
     floor: tuple[int, int] = (0, 0)
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from neumann.format import frame as frame_format
 from neumann.format import special
 from neumann.format.frame import Frame, Kind
-from neumann.format.ids import NOBODY, Configuration, Incarnation
+from neumann.format.ids import NO_CANDIDATE, Configuration, Incarnation
 from neumann.format.message import Append, Message, SnapshotOffer, VoteReply, VoteRequest
 from neumann.raft import FrameLog, InitialState, Raft, RaftConfig, Random, Ready
 from tests.raft.checker import Checker
@@ -164,7 +164,7 @@ class World:
         node.disk.storage_id, node.disk.has_vote = storage_id, configuration is not None
         self.start(name)
 
-    def damage(self, name: str, tail_known: bool = True) -> None:
+    def corruption(self, name: str, tail_known: bool = True) -> None:
         """A stopped node loses every frame above its manifest, and keeps the floor that replica/opening.py
         would set."""
         disk = self.nodes[name].disk
@@ -175,7 +175,7 @@ class World:
                 disk.floor = max(disk.floor, (last.term, last.last_index))
             else:
                 term = max(disk.vote[0], last.term) + 1
-                disk.vote, disk.floor = (term, NOBODY), (term, 1)
+                disk.vote, disk.floor = (term, NO_CANDIDATE), (term, 1)
             disk.truncate_after(disk.snapshot.point.index)
 
     # Inputs.

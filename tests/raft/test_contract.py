@@ -15,7 +15,7 @@ import neumann.raft
 from neumann.format import frame as frame_format
 from neumann.format import special
 from neumann.format.frame import Frame, Kind
-from neumann.format.ids import NOBODY, Candidate, Configuration, Incarnation
+from neumann.format.ids import NO_CANDIDATE, Candidate, Configuration, Incarnation
 from neumann.format.message import Append, Message
 from neumann.raft import FrameLog, InitialState, Raft, RaftConfig, Ready, invariants
 from tests.raft.disk import BASE, members, storage_of
@@ -35,7 +35,7 @@ class Disk:
     """A log and a vote in memory. After a restart, only what was written before a `sync` is left."""
 
     def __init__(self) -> None:
-        self.vote: tuple[int, Candidate] = (0, NOBODY)
+        self.vote: tuple[int, Candidate] = (0, NO_CANDIDATE)
         self.frames: list[Frame] = []
         self._durable: tuple[tuple[int, Candidate], list[Frame]] = (self.vote, [])
         self._waiting: deque[tuple[Callable[[Raft, Ready], None], Raft, Ready]] = deque()
@@ -175,7 +175,7 @@ def test_answers_go_before_the_core_hears_that_its_disk_is_done() -> None:
     exec(compile(driver(), "the docstring of neumann.raft", "exec"), namespace)
     frame = frame_format.encode(Kind.DATA, 1, 1, 1, 0, [b"entry"])
     ready = SimpleNamespace(
-        vote=(1, NOBODY), frames=(frame,), truncations=0, messages_after_sync=[("b", 1), ("c", 2)]
+        vote=(1, NO_CANDIDATE), frames=(frame,), truncations=0, messages_after_sync=[("b", 1), ("c", 2)]
     )
     namespace["done"](core, ready)
     assert calls == ["send 1", "send 2", "vote", "frames", "ready"]

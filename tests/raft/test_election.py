@@ -206,7 +206,7 @@ def test_old_answers_do_not_count_as_contact() -> None:
     way. Thesis 6.2."""
     world = World()
     world.elect("a")
-    round_now = max(p.round_answered for p in world["a"].progress.values())
+    round_now = max(p.round_acknowledged for p in world["a"].progress.values())
     for _ in range(3 * ELECTION_TICKS):
         if world["a"].role == "leader":
             world.step("a", "b", AppendReply(1, True, 0, 0, round_now))

@@ -10,7 +10,7 @@ import pytest
 from neumann.format.ids import Incarnation, LogPoint
 from neumann.format.message import AppendReply
 from neumann.raft import Role, invariants
-from neumann.raft.invariants import Moment
+from neumann.raft.invariants import Observation
 from tests.mutations.plant import planted
 from tests.mutations.table import MUTATIONS
 from tests.raft.build import append, core_with, frames
@@ -24,7 +24,7 @@ OTHER = LogPoint(3, 3, 77)
 STORAGE = Incarnation(storage_of("a"), 1)
 
 
-def _moment(**changes: Any) -> Moment:
+def _moment(**changes: Any) -> Observation:
     core = core_with(LOG, term=3, voted_for="a", commit_index=1)
     return invariants.observe(core)._replace(**changes)
 

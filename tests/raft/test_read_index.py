@@ -53,7 +53,7 @@ def test_a_new_leader_answers_no_read_before_it_committed_in_its_term() -> None:
         world.tick("b")
         while world.packets:
             world.deliver()
-    assert world["b"].progress["c"].round_answered > 1 and world.nodes["b"].reads == []
+    assert world["b"].progress["c"].round_acknowledged > 1 and world.nodes["b"].reads == []
     world.settle()
     ((read, index),) = world.nodes["b"].reads
     assert read == token and index > frame.header.last_index

@@ -26,7 +26,7 @@ ANY_LINE = ""
 _FOREVER = 1 << 62
 
 
-class Answer(NamedTuple):
+class PeerReport(NamedTuple):
     """Rows, and the (timeline, index) of their last entry, or an exit code."""
 
     exit_code: int
@@ -204,7 +204,7 @@ class Branches:
                 return Target(TargetKind.LATEST, "latest"), timeline
         return Target(TargetKind.INDEX, f"index {index}", index=index, exclusive=exclusive), timeline
 
-    def expected(self, target: Target, timeline: str) -> Answer:
+    def expected(self, target: Target, timeline: str) -> PeerReport:
         """The right answer. The lines are in the order of their restores, so the last one is the highest."""
         if timeline != ANY_LINE:
             (line,) = (line for line in self.lines if line.name == timeline)
@@ -212,12 +212,12 @@ class Branches:
         until_ns = target.time_ns - target.exclusive if target.kind is TargetKind.TIME else _FOREVER
         found = [one for one in self.lines if one.made_ns <= until_ns <= (one.ended_ns or _FOREVER)]
         if not found:
-            return Answer(AMBIGUOUS)
+            return PeerReport(AMBIGUOUS)
         line = found[-1]
         rivals = [one for one in self.lines if one is not line and not one.ended_ns]
         others = [frame for one in rivals for frame in self._data(one)]
         if any(line.made_ns < frame.time_ns <= until_ns for frame in others):
-            return Answer(AMBIGUOUS)
+            return PeerReport(AMBIGUOUS)
         return self._on(line, target)
 
     def _data(self, line: Line) -> list[Frame]:
@@ -225,7 +225,7 @@ class Branches:
         base = line.records[-1].base_index
         return [f for f in line.cluster.frames if f.is_data and base < f.first and f.last <= line.end.last]
 
-    def _on(self, line: Line, target: Target) -> Answer:
+    def _on(self, line: Line, target: Target) -> PeerReport:
         match target.kind:
             case TargetKind.LATEST:
                 return self._state(line, len(line.records) - 1, line.end.last)
@@ -236,23 +236,23 @@ class Branches:
             case TargetKind.NAME:
                 named = [at for name, at in line.points if name == target.name]
                 if len(named) != 1:
-                    return Answer(BAD_INPUT if named else BEYOND)
+                    return PeerReport(BAD_INPUT if named else BEYOND)
                 index = named[0]
         for number, record in enumerate(line.records):
             if index == record.base_index or record.base_index < index <= line.fork_of(number):
                 return self._state(line, number, index - target.exclusive)
-        return Answer(BAD_INPUT)  # between a fork and the next base
+        return PeerReport(BAD_INPUT)  # between a fork and the next base
 
-    def _at_time(self, line: Line, time_ns: int) -> Answer:
+    def _at_time(self, line: Line, time_ns: int) -> PeerReport:
         if not self.first_time_ns <= time_ns <= line.end.time_ns:
-            return Answer(BEYOND)
+            return PeerReport(BEYOND)
         index = line.cluster.index_at(time_ns)
         number = max(n for n, record in enumerate(line.records) if record.base_index <= index)
         return self._state(line, number, index)
 
-    def _state(self, line: Line, number: int, index: int) -> Answer:
+    def _state(self, line: Line, number: int, index: int) -> PeerReport:
         index = max(index, line.records[number].base_index) if number else index
         origin = line.origin(number, index)
         if index < self.first_index or index > line.end.last:
-            return Answer(BEYOND)
-        return Answer(0, line.cluster.rows_at(origin[1]), origin)
+            return PeerReport(BEYOND)
+        return PeerReport(0, line.cluster.rows_at(origin[1]), origin)

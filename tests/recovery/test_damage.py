@@ -137,9 +137,9 @@ def test_every_flipped_byte_of_a_needed_segment_is_noticed(cluster: Cluster, tmp
     path = segment_files(cluster.archive)[1]
     good = path.read_bytes()
     for offset in range(len(good)):
-        damaged = bytearray(good)
-        damaged[offset] ^= 0x10
-        path.write_bytes(damaged)
+        corrupt = bytearray(good)
+        corrupt[offset] ^= 0x10
+        path.write_bytes(corrupt)
         with pytest.raises(NeumannError) as refused:
             plan(cluster)
         assert refused.value.exit_code in (5, 6) and path.name in str(refused.value), offset

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.sources import Source
-from neumann.cli.replay import plan_facts, plan_lines
+from neumann.cli.replay import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
     BadInput,
@@ -170,7 +170,7 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
     before = sorted(str(path) for path in tmp_path.rglob("*"))
     wanted = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
     plan = plan_restore(make_env(DISK), wanted)
-    facts = plan_facts(plan)
+    facts = plan_json(plan)
     assert facts["taken"] == {
         "index": reached.last,
         "time": facts["cut"]["time"],
@@ -187,8 +187,8 @@ def test_a_cut_inside_of_a_frame_is_said(tmp_path: Path) -> None:
     frame = cluster.data(5)
     cluster.seal()
     plan = plan_restore(make_env(DISK), request(parse_target(until_index=frame.first + 2), cluster))
-    assert plan_facts(plan)["cut"]["inside_frame"] is True
-    assert any("inside of one frame" in line for line in plan_lines(plan_facts(plan)))
+    assert plan_json(plan)["cut"]["inside_frame"] is True
+    assert any("inside of one frame" in line for line in plan_lines(plan_json(plan)))
 
 
 def test_targets_outside_the_archive_print_what_is_recoverable_and_it_is_true(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from neumann.recovery.catalog import Catalog
 from neumann.recovery.path import survey
 from neumann.recovery.plan import Plan, plan_restore
 from neumann.recovery.targets import LATEST, Target, parse_target
-from neumann.recovery.timelines import line_of
+from neumann.recovery.timelines import lineage_of
 from tests.recovery.test_restore import by_time, carry_out, own, recover, request
 from tests.recovery.world import SECOND, T0, Cluster, Peers, make_env, segment_files
 
@@ -252,6 +252,6 @@ def test_the_restores_of_the_first_release_are_in_the_order_of_their_times(produ
     second = child(first, 1, 9)
     third = child(second, 2, 5)
     newest = child(first, 3, 1)
-    assert line_of(catalog, LATEST).history == newest
+    assert lineage_of(catalog, LATEST).history == newest
     for after_ns, history in enumerate((first, second, third, newest)):
-        assert line_of(catalog, by_time(made_ns + after_ns)).history == history
+        assert lineage_of(catalog, by_time(made_ns + after_ns)).history == history

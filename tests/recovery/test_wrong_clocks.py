@@ -17,6 +17,6 @@ def test_fixed_seeds(kind: str) -> None:
 
 def test_it_bites(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a restore to the present left out all writes since a clock was ahead, and ended with 0."""
-    monkeypatch.setattr(plan, "refuse_wrong_time", lambda *_: None)
+    monkeypatch.setattr(plan, "refuse_unreliable_time", lambda *_: None)
     with pytest.raises(WrongAnswer, match=r"is missing|is there"):
         run_clocks(2, "one node")

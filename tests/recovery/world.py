@@ -92,7 +92,7 @@ def make_env(disk: Disk | None = None, now_ns: int = T0 + 3600 * SECOND, peers: 
         disk=disk or (real := RealDisk()),
         net=peers or Peers(),
         jobs=None,  # type: ignore[arg-type]
-        lane=None,  # type: ignore[arg-type]
+        io_thread=None,  # type: ignore[arg-type]
         run_command=None,  # type: ignore[arg-type]
         backends=disk or Backends(real),
     )

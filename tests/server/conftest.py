@@ -17,7 +17,7 @@ from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import admin
-from neumann.server.http import Answer, answer
+from neumann.server.http import Response, answer
 from neumann.server.request import Request
 from neumann.server.routes import route
 
@@ -60,7 +60,7 @@ class Planted:
     """A route that somebody adds later."""
 
     @route("POST", "/planted", "read")
-    async def post_planted(self, request: Request, inputs: Inputs) -> Answer:
+    async def post_planted(self, request: Request, inputs: Inputs) -> Response:
         """Nothing."""
         return answer({})
 

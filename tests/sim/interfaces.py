@@ -99,7 +99,7 @@ class SimEntropy:
         return self._random.randrange(stop)
 
 
-class SimLane:
+class SimIoThread:
     """See env.interfaces.Lane. Each piece of work runs at the end of its delay, one after the other."""
 
     def __init__(self, process: Process, pace: Pace, random: Random) -> None:

@@ -18,10 +18,19 @@ from neumann.format import rpc
 from neumann.format.command import row_key
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.replica.answers import FutureSink, Version
+from neumann.replica.responses import FutureSink, Version
 from tests.sim.checkers.violation import require
 from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.interfaces import EPOCH_NS, Mounts, Pace, SimClock, SimCommands, SimEntropy, SimJobs, SimLane
+from tests.sim.interfaces import (
+    EPOCH_NS,
+    Mounts,
+    Pace,
+    SimClock,
+    SimCommands,
+    SimEntropy,
+    SimIoThread,
+    SimJobs,
+)
 from tests.sim.loop import Process, SimLoop
 from tests.sim.net import Network, SimNet
 
@@ -246,7 +255,7 @@ class Machine:
             disk=self.disk,
             net=self._net,
             jobs=SimJobs(self._loop, self.disk, self.pace, random()),
-            lane=lambda _: SimLane(process, self.pace, random()),
+            io_thread=lambda _: SimIoThread(process, self.pace, random()),
             run_command=self._shell(random()),
             backends=Mounts(self.disk, self._shared, SHARED_ROOT),
         )

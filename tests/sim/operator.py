@@ -168,8 +168,8 @@ class Operator:
         snapshot_id, holders = said["id"], said["durable_on"]
         require(len(holders) >= majority, f"snapshot {snapshot_id} is only on {holders}")
         for machine in self._machines:
-            is_whole = machine.is_up and not (machine.has_rotted or machine.may_be_new)
-            if machine.name in holders and is_whole and machine.disks == disks[machine.name]:
+            is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
+            if machine.name in holders and is_intact and machine.disks == disks[machine.name]:
                 published = publish.list_published(machine.disk, machine.paths.snapshots)
                 found = next((p for p in published if p.id == snapshot_id), None)
                 require(

@@ -5,7 +5,7 @@ sync mark, where damage looks like a torn batch. Of a file with two slots, one s
 hold for what a power failure would leave, if a sync of the mark or of a slot failed. And a segment does not
 rot while the `cp` of an earlier leader is about to put it in the place of the archive's good copy, or of the
 one that the present leader writes first: nobody would copy it again (wal-push prevents this). faults.py calls
-this. mending.py says when everything is whole again, and excuses.py what a node may do until then.
+this. repairing.py says when everything is whole again, and excuses.py what a node may do until then.
 """
 
 from __future__ import annotations

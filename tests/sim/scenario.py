@@ -20,8 +20,8 @@ from tests.sim.disaster import rejoin, restore_apart, strike
 from tests.sim.faults import CLOCK_FAULTS, RARE, draw, trouble
 from tests.sim.keeping import keep_all_up, watch
 from tests.sim.loop import ProcessDied
-from tests.sim.mending import REMEDY_S, mend, move_damaged_away
 from tests.sim.operator import PAUSE_MAX_S
+from tests.sim.repairing import REMEDY_S, move_damaged_away, repair_file
 from tests.sim.world import World
 
 CLIENT_COUNT = 7
@@ -230,7 +230,7 @@ async def _recover(world: World, operations: int) -> None:
         group.create_task(_end_pause(world))
     await _follow_remedies(world)
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
-    await mend(world)
+    await repair_file(world)
     if world.is_archived:
         await _flush_archive(world)
     await world.until(world.is_converged, RECOVERY_LIMIT_S, "all replicas equal")

@@ -11,7 +11,7 @@ from neumann.config import Config
 from neumann.errors import OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
-from neumann.replica.answers import FutureSink
+from neumann.replica.responses import FutureSink
 from tests.sim.interfaces import Pace
 from tests.sim.keeping import form
 from tests.sim.machine import Machine

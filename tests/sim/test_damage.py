@@ -16,12 +16,12 @@ from neumann.errors import Corrupt, OutcomeUnknown, RefusedByState
 from neumann.format import names, node_files
 from neumann.format.record import SLOT_BYTES
 from neumann.replica.durability import MARK_INTERVAL_S
-from tests.sim.checkers.archive import is_damaged
+from tests.sim.checkers.archive import is_corrupt
 from tests.sim.checkers.replicas import compare_rows
 from tests.sim.interfaces import Pace
 from tests.sim.keeping import form, keep_all_up, watch
 from tests.sim.machine import Machine, Rotten
-from tests.sim.mending import mend, move_damaged_away
+from tests.sim.repairing import move_damaged_away, repair_file
 from tests.sim.rot import log_spots, rot
 from tests.sim.settings import ARCHIVE, make_config
 from tests.sim.test_catching_up import LIMIT_S, formed, write
@@ -32,13 +32,13 @@ async def _end(world: World, machine: Machine, path: str | None, *, asks: bool =
     """Stop its node because of damage in that file, which no reachable peer has."""
     (process, node), member = machine.running, world.replica(machine)
     assert member is not None
-    damage = Corrupt("what no peer has is damaged", detail={"path": path} if path else {})
+    corruption = Corrupt("what no peer has is damaged", detail={"path": path} if path else {})
     if asks:
         ways = world.network.isolate(machine.name, [other.name for other in world.machines])
-        assert not await process.call(member.repair.mend(damage))
+        assert not await process.call(member.repair.repair_file(corruption))
         for way in ways:
-            world.network.mend(*way)
-    process.run(node.host.fail, damage)
+            world.network.repair_file(*way)
+    process.run(node.host.fail, corruption)
     await asyncio.sleep(0.1)
 
 
@@ -258,7 +258,7 @@ def test_damage_in_the_open_segment_is_found_too() -> None:
         path, _, end = log_spots(victim)[-1]
         victim.rots(path, "segment", end - 1, 3)
         assert path == _segments(victim)[-1] and path == _segments(first)[-1]
-        await mend(world)
+        await repair_file(world)
         assert not victim.has_rotted and path != _segments(victim)[-1]
         assert read_file(victim.disk, path) == read_file(first.disk, path)
 
@@ -283,7 +283,7 @@ def test_damage_after_a_running_scrub_has_passed_is_found_too() -> None:
         path = _segments(victim)[-2]
         victim.rots(path, "segment", victim.disk.stat(path).size_bytes - 1, 3)
         assert node.scrub()["running"]
-        await mend(world)
+        await repair_file(world)
         assert not victim.has_rotted
         assert read_file(victim.disk, path) == read_file(peer.disk, path)
 
@@ -381,14 +381,14 @@ def test_a_damaged_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() 
         first.disk.flip(path, first.disk.stat(path).size_bytes - 1, 3)
         await world.until(lambda: world.shared.exists(copy), LIMIT_S, "it is copied")
         world.crash(first, loses_power=False)
-        damaged = read_file(world.shared, copy)
-        assert is_damaged(damaged, path)
+        corrupt = read_file(world.shared, copy)
+        assert is_corrupt(corrupt, path)
 
         await world.until(lambda: world.leader() is not None, LIMIT_S, "another leads")
         process, node = world.leading().running
         with pytest.raises(OutcomeUnknown, match="exit status 9") as refused:
             await process.call(node.archive_flush(LIMIT_S))
-        assert read_file(world.shared, copy) == damaged
+        assert read_file(world.shared, copy) == corrupt
         assert move_damaged_away(world, refused.value.message)
         await process.call(node.archive_flush(LIMIT_S))
         assert read_file(world.shared, copy) == read_file(world.leading().disk, path)
@@ -431,14 +431,14 @@ def test_a_node_that_ends_while_it_reads_all_that_it_has_is_asked_again() -> Non
 
     async def script() -> None:
         await write(await formed(world), range(40))
-        mending = asyncio.create_task(mend(world))
+        repairing = asyncio.create_task(repair_file(world))
         await asyncio.sleep(0.01)
         node = victim.node
         assert node is not None and node.scrub()["running"]
         world.crash(victim)
         await asyncio.sleep(0.2)
         await world.start(victim)
-        await mending
+        await repairing
         assert victim.node is not node and victim.node is not None
         assert victim.node.scrub()["last_success"] is not None
 
@@ -467,7 +467,7 @@ def test_a_node_that_ends_again_and_again_for_what_nobody_can_mend_is_made_to_re
         assert member is not None
         victim.rotten["/it"] = Rotten("table", 0)
         watching = [*keep_all_up(world), *watch(ends(member.identity.storage_id))]
-        await mend(world)
+        await repair_file(world)
         again = world.replica(victim)
         assert again is not None and again.identity.storage_id != member.identity.storage_id
         for task in watching:

@@ -9,7 +9,7 @@ import pytest
 from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
-from neumann.node import lines
+from neumann.node import fencing
 from neumann.recovery.plan import Plan
 from neumann.recovery.restore import RestoreReport, restore
 from tests.sim import disaster
@@ -91,7 +91,7 @@ def test_a_restore_that_says_to_run_it_again_is_run_again(monkeypatch: pytest.Mo
 
 def test_old_nodes_that_go_on_with_what_they_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """Planted: nobody looks for another line."""
-    monkeypatch.setattr(lines, "lines_beside", lambda *_: [])
+    monkeypatch.setattr(fencing, "other_timelines", lambda *_: [])
     with pytest.raises(Violation, match="timeline that was left"):
         for seed in ARCHIVED_SEEDS:
             _live_through(seed)

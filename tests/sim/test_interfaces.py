@@ -13,7 +13,7 @@ import pytest
 from neumann.env.files import read_file, write_new
 from neumann.errors import StorageFailed
 from tests.sim.disk import SimDisk
-from tests.sim.interfaces import Pace, SimClock, SimCommands, SimJobs, SimLane
+from tests.sim.interfaces import Pace, SimClock, SimCommands, SimIoThread, SimJobs
 from tests.sim.loop import Process, SimLoop
 
 
@@ -29,8 +29,8 @@ class Bench:
             disk.make_dirs("/shared/wal")
             disk.make_dirs("/data")
 
-    def lane(self, slowness: int = 1) -> SimLane:
-        return SimLane(self.process, Pace(slowness), Random(1))
+    def io_thread(self, slowness: int = 1) -> SimIoThread:
+        return SimIoThread(self.process, Pace(slowness), Random(1))
 
     def run(self, script: Callable[[Bench], Coroutine[Any, Any, None]]) -> None:
         with self.loop:
@@ -39,14 +39,14 @@ class Bench:
 
 def test_a_lane_works_in_order_and_only_when_its_delay_is_over() -> None:
     async def script(bench: Bench) -> None:
-        lane = bench.lane()
+        io_thread = bench.io_thread()
         seen: list[int] = []
         for number in range(10):
-            lane.submit(partial(seen.append, number), lambda result, error: None)
+            io_thread.submit(partial(seen.append, number), lambda result, error: None)
         await asyncio.sleep(0)
         assert seen == []
         began_s = bench.loop.time()
-        assert await lane.run(lambda: "done") == "done"
+        assert await io_thread.run(lambda: "done") == "done"
         assert seen == list(range(10)) and bench.loop.time() > began_s
 
     Bench().run(script)
@@ -55,16 +55,16 @@ def test_a_lane_works_in_order_and_only_when_its_delay_is_over() -> None:
 def test_a_lane_hands_over_errors() -> None:
     async def script(bench: Bench) -> None:
         with pytest.raises(FileNotFoundError):
-            await bench.lane().run(lambda: bench.disk.open("/nothing"))
+            await bench.io_thread().run(lambda: bench.disk.open("/nothing"))
 
     Bench().run(script)
 
 
 def test_closing_a_lane_finishes_its_work() -> None:
     async def script(bench: Bench) -> None:
-        lane, seen = bench.lane(), []
-        lane.submit(lambda: seen.append("work"), lambda result, error: seen.append("told"))
-        lane.close()
+        io_thread, seen = bench.io_thread(), []
+        io_thread.submit(lambda: seen.append("work"), lambda result, error: seen.append("told"))
+        io_thread.close()
         assert seen == ["work"]
         await asyncio.sleep(0)
         assert seen == ["work", "told"]
@@ -74,7 +74,7 @@ def test_closing_a_lane_finishes_its_work() -> None:
 
 def test_work_of_a_killed_process_never_happens() -> None:
     async def script(bench: Bench) -> None:
-        bench.lane().submit(lambda: write_new(bench.disk, "/data/x", b""), lambda result, error: None)
+        bench.io_thread().submit(lambda: write_new(bench.disk, "/data/x", b""), lambda result, error: None)
         bench.process.kill()
         await asyncio.sleep(10)
         assert not bench.disk.exists("/data/x")
@@ -86,7 +86,7 @@ def test_a_crash_in_the_middle_of_work_kills_and_is_never_heard() -> None:
     async def script(bench: Bench) -> None:
         heard: list[object] = []
         bench.disk.crash_at = bench.disk.operations + 1
-        bench.lane().submit(
+        bench.io_thread().submit(
             lambda: write_new(bench.disk, "/data/x", b"abc"), lambda result, error: heard.append(error)
         )
         await asyncio.sleep(10)

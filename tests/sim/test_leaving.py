@@ -90,7 +90,7 @@ def test_another_leader_between_the_question_and_the_going(monkeypatch: pytest.M
             await _call(second, lambda node: node.member_remove(first.name))
 
         formation = node.host.formation
-        monkeypatch.setattr(formation, "ask_who_is_up", _after(formation.ask_who_is_up, change))
+        monkeypatch.setattr(formation, "probe_after_wait", _after(formation.probe_after_wait, change))
         said = await _rejoin(goer)
         assert "nothing was changed" in said
         await _serves(world)
@@ -119,7 +119,7 @@ def test_another_leader_after_the_last_question(monkeypatch: pytest.MonkeyPatch)
             await asyncio.sleep(2 * ALONE_S)
             await _serves(world)
 
-        monkeypatch.setattr(rejoin, "ask_to_leave", _after(rejoin.ask_to_leave, change))
+        monkeypatch.setattr(rejoin, "request_consent", _after(rejoin.request_consent, change))
         assert await _rejoin(goer) == ""
         await _serves(world)
         await world.until(world.is_formed, 2 * LIMIT_S, "three voters and a leader")
@@ -156,7 +156,7 @@ def test_a_node_that_is_refused_at_the_last_question_counts_again(monkeypatch: p
             await asyncio.sleep(ALONE_S)
 
         formation = node.host.formation
-        monkeypatch.setattr(formation, "ask_who_is_up", _after(formation.ask_who_is_up, crash))
+        monkeypatch.setattr(formation, "probe_after_wait", _after(formation.probe_after_wait, crash))
         assert "nothing was changed" in await _rejoin(goer)
         await _serves(world)
         after = world.replica(goer)

@@ -46,13 +46,13 @@ class InlineLane:
 
 class Leader:
     """The network as a joining node sees it: a leader that serves its published snapshot. `fail` makes calls
-    fail, `damage` may change the answers."""
+    fail, `corruption` may change the answers."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.bytes_sent = 0
         self.fail: Callable[[], bool] = lambda: False
-        self.damage: Callable[[bytes], bytes] = lambda data: data
+        self.corruption: Callable[[bytes], bytes] = lambda data: data
 
     def call(self, address: str, method: str, params: list[Any], timeout_s: float) -> Awaitable[Any]:
         return self._answer(method, params)
@@ -78,7 +78,7 @@ class Leader:
         root = paths.wal if method == "segment.read" else f"{paths.snapshots}/{where[0]}"
         data = read_file(disk, f"{root}/{where[-1]}")[offset : offset + length]
         self.bytes_sent += len(data)
-        return self.damage(data)
+        return self.corruption(data)
 
     def send(self, address: str, payload: bytes) -> None:
         raise AssertionError
@@ -333,17 +333,17 @@ def test_damage_on_the_way_is_never_placed(leader: Leader) -> None:
     """An answer that was not bytes ended in a TypeError, or became that many zeros."""
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)
-    leader.damage = lambda data: data[:-1] + bytes([data[-1] ^ 1])
+    leader.corruption = lambda data: data[:-1] + bytes([data[-1] ^ 1])
     with pytest.raises(Corrupt):
         fetch(leader, disk)
-    leader.damage = lambda data: data[:-1]
+    leader.corruption = lambda data: data[:-1]
     with pytest.raises(Corrupt):
         fetch(leader, disk)
     for rubbish in (None, 7, "text"):
-        leader.damage = lambda _, rubbish=rubbish: rubbish  # type: ignore[misc]
+        leader.corruption = lambda _, rubbish=rubbish: rubbish  # type: ignore[misc]
         with pytest.raises(Corrupt, match="expected bytes"):
             fetch(leader, disk)
-    leader.damage = lambda data: data
+    leader.corruption = lambda data: data
     point = leader.cluster.manifest.point
     with pytest.raises(Corrupt, match="offered"):
         fetch(leader, disk, SnapshotOffer(1, point.index, point.term, point.chain ^ 1, 1))

@@ -153,7 +153,7 @@ def test_find_delete_takes_files_out_and_the_audit_brings_them_back(paths: Paths
     assert audit(DISK, paths, manifest) == 0
     next(directory.glob("*.table")).unlink()
     (found,) = list_published(DISK, paths.snapshots)
-    assert not found.complete and "1 of its 2 table files" in found.damage
+    assert not found.complete and "1 of its 2 table files" in found.corruption
     with pytest.raises(Corrupt):
         open_published(DISK, str(directory))
     assert audit(DISK, paths, manifest) == 1

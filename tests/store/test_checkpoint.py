@@ -31,7 +31,7 @@ from neumann.store.checkpoint import Checkpointer
 from neumann.store.manifests import load_newest
 from neumann.store.store import LsmTree
 from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.interfaces import Pace, SimJobs, SimLane
+from tests.sim.interfaces import Pace, SimIoThread, SimJobs
 from tests.sim.loop import Process, ProcessDied, SimLoop
 from tests.store.log import Log, some_command
 from tests.store.rows import HISTORY, Rows, live, manifest_of
@@ -89,8 +89,8 @@ class Node:
         self.failures: list[Exception] = []
         self.wait_s = 0.0
         jobs = FailingJobs(SimJobs(process.loop, disk, pace, rng), *failures)
-        lane = SimLane(process, lane_pace or pace, rng)
-        self.checkpointer = Checkpointer(disk, jobs, lane, self.store, self)
+        io_thread = SimIoThread(process, lane_pace or pace, rng)
+        self.checkpointer = Checkpointer(disk, jobs, io_thread, self.store, self)
 
     # checkpoint.Owner
 
@@ -101,7 +101,7 @@ class Node:
     def pinned(self) -> list[bytes]:
         return []
 
-    async def mend(self, error: Corrupt) -> bool:
+    async def repair_file(self, error: Corrupt) -> bool:
         """A peer has every file."""
         return "path" in error.detail
 
@@ -391,12 +391,12 @@ def test_a_new_table_that_rots_before_it_is_opened_is_repaired() -> None:
             rotten.append(f"{STORE}/{found[0]}")
             flip(rotten[0])
 
-        async def mend(error: Corrupt) -> bool:
+        async def repair_file(error: Corrupt) -> bool:
             assert error.detail["path"] == rotten[0]
             flip(rotten[0])
             return True
 
-        node.mend = mend
+        node.repair_file = repair_file
         process.spawn(rot())
         run(loop, process, node.follow(log))
         assert rotten and node.failures == [] and list(node.made) == [2]

@@ -42,10 +42,10 @@ def test_two_are_kept(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.glob("*.manifest")} == {"100-1.manifest", "101-1.manifest"}
 
 
-@pytest.mark.parametrize("damage", ["manifest", "table"])
-def test_a_manifest_that_is_damaged_or_lacks_a_table_is_skipped(tmp_path: Path, damage: str) -> None:
+@pytest.mark.parametrize("corruption", ["manifest", "table"])
+def test_a_manifest_that_is_damaged_or_lacks_a_table_is_skipped(tmp_path: Path, corruption: str) -> None:
     older, newest = written(tmp_path, 9, 10)
-    if damage == "table":
+    if corruption == "table":
         gone = tmp_path / names.table_name(newest.tables[0].digest)
         gone.unlink()
     else:

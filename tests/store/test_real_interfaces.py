@@ -10,8 +10,8 @@ import pytest
 import uvloop
 
 from neumann.env.disk import RealDisk
+from neumann.env.io_thread import RealIoThread
 from neumann.env.jobs import RealJobs
-from neumann.env.lane import RealLane
 from neumann.errors import Corrupt
 from neumann.format import special as special_format
 from neumann.format.command import decode_body
@@ -44,7 +44,7 @@ class Owner:
     def pinned(self) -> list[bytes]:
         return []
 
-    async def mend(self, error: Corrupt) -> bool:
+    async def repair_file(self, error: Corrupt) -> bool:
         raise error
 
     def merged(self, seconds: float, written_bytes: int) -> None:
@@ -61,8 +61,8 @@ async def checkpoints(directory: Path) -> None:
     state = MachineState.from_manifest(store.manifest)
     owner = Owner()
     made, failures = owner.made, owner.failures
-    jobs, lane, read_lane = RealJobs(), RealLane("checkpoint"), RealLane("read")
-    checkpointer = Checkpointer(disk, jobs, lane, store, owner)
+    jobs, io_thread, read_lane = RealJobs(), RealIoThread("checkpoint"), RealIoThread("read")
+    checkpointer = Checkpointer(disk, jobs, io_thread, store, owner)
     await checkpointer.start()
     for number in range(MARKERS):
         first = len(log.frames)
@@ -92,7 +92,7 @@ async def checkpoints(directory: Path) -> None:
     assert made[FAN - 1].compaction is not None and made[-1].compaction is None and len(made[-1].tables) < FAN
     await checkpointer.close()
     await jobs.close()
-    lane.close()
+    io_thread.close()
     read_lane.close()
     assert load_newest(disk, str(directory)) == made[-1]
     reopened = LsmTree.open(disk, str(directory), made[-1], 0)

@@ -64,8 +64,8 @@ def test_a_table_without_rows_is_no_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-@pytest.mark.parametrize("blocks_at_once", [1, 3])
-def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, blocks_at_once: int) -> None:
+@pytest.mark.parametrize("blocks_per_read", [1, 3])
+def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, blocks_per_read: int) -> None:
     rng = random.Random(2)
     rows = some_rows(rng, 120)
     ref, path = write(tmp_path, rows)
@@ -73,7 +73,7 @@ def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, blocks_at
     bounds = ["", "t\0", *rng.choices(sorted(rows), k=8), "ü\0", "zz"]
     for start in bounds:
         for stop in [*bounds, None]:
-            runs = [pairs(run) for run in table.chunks(start, stop, reverse, blocks_at_once)]
+            runs = [pairs(run) for run in table.chunks(start, stop, reverse, blocks_per_read)]
             found = [pair for run in (reversed(runs) if reverse else runs) for pair in run]
             assert found == [(r, v) for r, v in in_order(rows) if start <= r and (stop is None or r < stop)]
 

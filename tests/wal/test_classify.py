@@ -6,7 +6,7 @@ import pytest
 
 from neumann.wal.classify import ROWS, Facts, Verdict, classify
 
-WHOLE = Facts(
+INTACT = Facts(
     base_index=10,
     end_index=50,
     mark_index=40,
@@ -19,28 +19,28 @@ WHOLE = Facts(
     files_after=False,
 )
 
-LOST = WHOLE._replace(mark_found=False, tail_known=False)
+LOST = INTACT._replace(mark_found=False, tail_known=False)
 
 CASES = [
-    ("whole", WHOLE, Verdict.WHOLE),
-    ("whole", WHOLE._replace(mark_index=50), Verdict.WHOLE),
-    ("whole", WHOLE._replace(mark_index=9, mark_found=False), Verdict.WHOLE),
-    ("whole", WHOLE._replace(mark_index=50, mark_found=False, mark_segment_lost=True), Verdict.WHOLE),
-    ("torn batch", WHOLE._replace(bytes_after=True), Verdict.TORN),
-    ("torn batch", WHOLE._replace(files_after=True), Verdict.TORN),
-    ("torn batch", WHOLE._replace(mark_index=50, bytes_after=True), Verdict.TORN),
-    ("damaged below the mark", WHOLE._replace(mark_index=51, bytes_after=True), Verdict.DAMAGED),
-    ("damaged below the mark", WHOLE._replace(mark_index=51, files_after=True), Verdict.DAMAGED),
-    ("damaged below the mark", WHOLE._replace(mark_index=51, mark_found=False), Verdict.DAMAGED),
+    ("whole", INTACT, Verdict.INTACT),
+    ("whole", INTACT._replace(mark_index=50), Verdict.INTACT),
+    ("whole", INTACT._replace(mark_index=9, mark_found=False), Verdict.INTACT),
+    ("whole", INTACT._replace(mark_index=50, mark_found=False, mark_segment_lost=True), Verdict.INTACT),
+    ("torn batch", INTACT._replace(bytes_after=True), Verdict.TORN),
+    ("torn batch", INTACT._replace(files_after=True), Verdict.TORN),
+    ("torn batch", INTACT._replace(mark_index=50, bytes_after=True), Verdict.TORN),
+    ("damaged below the mark", INTACT._replace(mark_index=51, bytes_after=True), Verdict.CORRUPT),
+    ("damaged below the mark", INTACT._replace(mark_index=51, files_after=True), Verdict.CORRUPT),
+    ("damaged below the mark", INTACT._replace(mark_index=51, mark_found=False), Verdict.CORRUPT),
     ("ends below the mark", LOST._replace(mark_index=51), Verdict.LOST),
     ("ends below the mark", LOST._replace(mark_index=51, bytes_after=True), Verdict.LOST),
     ("mark's segment missing", LOST._replace(mark_index=50, mark_segment_lost=True), Verdict.LOST),
-    ("mark not found", WHOLE._replace(mark_found=False), Verdict.REFUSED),
-    ("mark not found", WHOLE._replace(mark_found=False, bytes_after=True), Verdict.REFUSED),
-    ("mark not found", WHOLE._replace(mark_index=10, mark_found=False), Verdict.REFUSED),
-    ("manifest not found", WHOLE._replace(manifest_found=False), Verdict.REFUSED),
-    ("ends below the manifest", WHOLE._replace(manifest_index=60, manifest_found=False), Verdict.REFUSED),
-    ("head missing", WHOLE._replace(manifest_index=9), Verdict.REFUSED),
+    ("mark not found", INTACT._replace(mark_found=False), Verdict.REFUSED),
+    ("mark not found", INTACT._replace(mark_found=False, bytes_after=True), Verdict.REFUSED),
+    ("mark not found", INTACT._replace(mark_index=10, mark_found=False), Verdict.REFUSED),
+    ("manifest not found", INTACT._replace(manifest_found=False), Verdict.REFUSED),
+    ("ends below the manifest", INTACT._replace(manifest_index=60, manifest_found=False), Verdict.REFUSED),
+    ("head missing", INTACT._replace(manifest_index=9), Verdict.REFUSED),
 ]
 
 

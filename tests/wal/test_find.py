@@ -21,18 +21,20 @@ def bench() -> Bench:
 
 
 @pytest.mark.parametrize("manifest", [8, 9, 10, 13])
-@pytest.mark.parametrize("damage", ["header", "gone"])
-def test_a_damaged_segment_before_the_manifests_is_left_out(bench: Bench, manifest: int, damage: str) -> None:
+@pytest.mark.parametrize("corruption", ["header", "gone"])
+def test_a_damaged_segment_before_the_manifests_is_left_out(
+    bench: Bench, manifest: int, corruption: str
+) -> None:
     first, second, third = paths(bench)
     end = bench.log.last
     bench.manifest_point = next(f.header.end for f in bench.staged if f.header.last_index == manifest)
-    if damage == "gone":
+    if corruption == "gone":
         bench.disk.unlink(second)
     else:
         assert isinstance(bench.disk, SimDisk)
         bench.disk.flip(second, SEGMENT_HEADER_BYTES + 3, 0)
     recovery = bench.recover()
-    assert recovery.before == ((first,) if damage == "gone" else (first, second)) and recovery.cut is None
+    assert recovery.before == ((first,) if corruption == "gone" else (first, second)) and recovery.cut is None
     assert (bench.log.base.index, bench.log.last) == (8, end)
     assert [segment.path for segment in bench.log.segments()] == [third]
 

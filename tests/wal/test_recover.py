@@ -64,7 +64,7 @@ def test_every_flipped_byte_at_or_below_the_mark_is_corruption_and_above_it_a_to
             bench.disk.flip(segment.path, offset, offset % 8)
             bench.mark_file = Bench(bench.disk).mark_file
             if offset < SEGMENT_HEADER_BYTES:
-                assert bench.recover().mended == (segment.path,) and bench.staged == good
+                assert bench.recover().repaired == (segment.path,) and bench.staged == good
                 size = SEGMENT_HEADER_BYTES
                 assert read_file(bench.disk, segment.path)[:size] == read_file(disk, segment.path)[:size]
                 continue
@@ -243,14 +243,14 @@ def test_a_log_that_ends_below_the_mark_lost_an_unknown_tail(bench: Bench) -> No
     path, offset, _ = bench.log.locate(8, 9)[0]
     disk = bench.disk
     assert isinstance(disk, SimDisk)
-    for damage in ("zeros", "short", "gone"):
+    for corruption in ("zeros", "short", "gone"):
         bench.disk = disk.fork()
         bench.mark_file = Bench(bench.disk).mark_file
-        if damage == "gone":
+        if corruption == "gone":
             bench.disk.unlink(path)
         else:
             overwrite(bench.disk, path, b"", size=offset)
-            overwrite(bench.disk, path, b"", size=offset if damage == "short" else 4096)
+            overwrite(bench.disk, path, b"", size=offset if corruption == "short" else 4096)
         _, loss = bench.give_up()
         assert loss.tail is None and bench.log.last.index == 8
         assert bench.recover().cut is None

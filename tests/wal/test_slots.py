@@ -68,13 +68,13 @@ def test_a_crash_at_every_change(is_repaired: bool) -> None:
 
 
 @pytest.mark.parametrize("is_repaired", [False, True])
-@pytest.mark.parametrize("damaged", [0, 1])
-def test_the_first_write_beside_a_damaged_slot_survives_a_crash(damaged: int, is_repaired: bool) -> None:
+@pytest.mark.parametrize("corrupt", [0, 1])
+def test_the_first_write_beside_a_damaged_slot_survives_a_crash(corrupt: int, is_repaired: bool) -> None:
     """Two crashes in a row lost the vote: one slot was torn, and the start overwrote the good one first."""
     for crash_at in range(5):
         for seed in range(40):
             disk = created()
-            disk.flip(PATH, damaged * SLOT_BYTES + 20, 1)
+            disk.flip(PATH, corrupt * SLOT_BYTES + 20, 1)
             disk.crash_at = disk.operations + crash_at
             slots = slots_on(disk)
             with suppress(SimCrash):

@@ -45,8 +45,8 @@ def _list_text(found: list[dict[str, Any]]) -> str:
         return "no snapshots"
     columns = ("id", "index", "time", "bytes", "complete")
     text = output.table(columns, [[line[column] for column in columns] for line in found])
-    damage = [f"{line['id']}: {line['damage']}" for line in found if line.get("damage")]
-    return "\n".join([text, *damage])
+    corruption = [f"{line['id']}: {line['damage']}" for line in found if line.get("damage")]
+    return "\n".join([text, *corruption])
 
 
 @subcommand("restore-point")

@@ -17,7 +17,7 @@ from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import ask_cluster, open_repository, repo_option
+from neumann.cli.directories import open_repository, query_cluster, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
 from neumann.recovery.coverage import NO_CLUSTER
@@ -93,7 +93,7 @@ def check(
     """Run the verification engine, with a progress bar. A Source is read through `files`."""
     if scope.restore:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
-    cluster = ask_cluster(call) if scope.log else NO_CLUSTER
+    cluster = query_cluster(call) if scope.log else NO_CLUSTER
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as progress:
         return engine.verify(repository, scope, env=file_env(files), cluster=cluster, progress=progress)
 

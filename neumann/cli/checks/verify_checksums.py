@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from neumann.archive.sources import directory
 from neumann.backup.verify import CHECKSUMS
-from neumann.checks.directory import Damage, Report, verify_directory
+from neumann.checks.directory import Corruption, Report, verify_directory
 from neumann.checks.state import (
     Reference,
     State,
@@ -114,9 +114,9 @@ def _verify_directory(call: Call, root: str, content: bool, reference: Reference
         "scope": {kind: asdict(scope) for kind, scope in report.scopes.items()},
         "not_read": report.not_read,
         "content": _state_facts(report.state),
-        "damage": [damage._asdict() for damage in report.damage],
+        "damage": [corruption._asdict() for corruption in report.corruption],
     }
-    _finish(call, body, _directory_text(report, holder), bool(report.damage))
+    _finish(call, body, _directory_text(report, holder), bool(report.corruption))
     if reference is not None:
         check_directory(RealDisk(), root, report.state, reference)
         call.note(f"matches {reference.where}")
@@ -129,9 +129,9 @@ def _directory_text(report: Report, holder: int) -> str:
         lines.append(f"in use by process {holder}: read up to the last synced entry")
     lines += [f"not read  {what}" for what in report.not_read]
     lines += _state_lines(report.state)
-    for damage in report.damage:
-        lines += [f"CORRUPT {damage.message}", f"        remedy: {damage.remedy}"]
-    lines.append(f"{len(report.damage)} corrupt" if report.damage else _INTACT)
+    for corruption in report.corruption:
+        lines += [f"CORRUPT {corruption.message}", f"        remedy: {corruption.remedy}"]
+    lines.append(f"{len(report.corruption)} corrupt" if report.corruption else _INTACT)
     return "\n".join(lines)
 
 
@@ -165,13 +165,15 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
         state = State(found.id, found.index, rows, frozenset()) if rows is not None else None
         snapshots.append({**_snapshot_facts(found), "content": _state_facts(state)})
         lines += [_snapshot_line(found), *_state_lines(state)]
-    damage = [Damage(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems]
+    corruption = [
+        Corruption(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems
+    ]
     body = {
         "repo": repo,
         "scope": {"log": log},
         "snapshots": snapshots,
         "not_read": report.log.catalog.unknown,
-        "damage": [one._asdict() for one in damage],
+        "damage": [one._asdict() for one in corruption],
     }
     finish(call, report, body, lines)
 
@@ -210,8 +212,8 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
         rows = ContentSummary(stats["total_entries"], bytes.fromhex(stats["content_digest"]))
         state = State("", stats["index"], rows, frozenset({stats["index"]}))
     body = {**found, "content": _state_facts(state)}
-    is_damaged = bool(found["damaged"] or found["unrepaired"])
-    _finish(call, body, _node_text(call.node.url, found, state), is_damaged)
+    is_corrupt = bool(found["damaged"] or found["unrepaired"])
+    _finish(call, body, _node_text(call.node.url, found, state), is_corrupt)
     if reference is not None:
         if state is not None and reference.content:
             check_content(reference, state, call.node.url)
@@ -246,9 +248,9 @@ def _node_text(url: str, found: dict[str, Any], state: State | None) -> str:
 # --- the result -----------------------------------------------------------------------------------
 
 
-def _finish(call: Call, body: dict[str, Any], text: str, is_damaged: bool) -> None:
+def _finish(call: Call, body: dict[str, Any], text: str, is_corrupt: bool) -> None:
     call.show(body, lambda: text)
-    if is_damaged:
+    if is_corrupt:
         click.get_current_context().exit(Corrupt.exit_code)
 
 

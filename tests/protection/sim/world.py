@@ -29,7 +29,7 @@ from neumann.store.manifests import load_newest
 from neumann.store.table_reader import Table
 from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend, Storage
 from tests.sim.disk import SimDisk
-from tests.sim.interfaces import SimClock, SimEntropy, SimLane
+from tests.sim.interfaces import SimClock, SimEntropy, SimIoThread
 from tests.sim.loop import ProcessDied
 from tests.sim.machine import Machine
 from tests.sim.net import Network
@@ -88,7 +88,9 @@ class Host(Machine):
             plain,
             backends=world.backends(self.disk),
             jobs=Workers(plain.jobs, lambda: world.file_env(self.disk), random),
-            lane=lambda name: SimLane(process, world.link, random) if name == "protect" else plain.lane(name),
+            io_thread=lambda name: (
+                SimIoThread(process, world.link, random) if name == "protect" else plain.io_thread(name)
+            ),
         )
 
     async def boot(self):

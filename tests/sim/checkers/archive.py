@@ -48,7 +48,7 @@ class Archive:
             known = self._contents.get(name)
             if known is None and self.is_closed:
                 continue
-            if known is None and parsed[1] > self._through and is_damaged(data, name):
+            if known is None and parsed[1] > self._through and is_corrupt(data, name):
                 continue  # its source rotted while it was copied; it is copied again before it counts
             if known is None:
                 self._check(name, data)
@@ -74,7 +74,7 @@ class Archive:
         self.segments += 1
 
 
-def is_damaged(data: bytes, name: str) -> bool:
+def is_corrupt(data: bytes, name: str) -> bool:
     """Whether these bytes are not those of a sealed segment."""
     try:
         segment.decode_header(data, name)

@@ -21,7 +21,7 @@ _FAST_S, _SMOOTHING = 0.001, 8
 loop, and a stall moves the work back to the thread."""
 
 
-class RealLane:
+class RealIoThread:
     """See interfaces.Lane. Create it on the event loop that is to get the callbacks."""
 
     def __init__(self, name: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.recovery.wrong_time import TimeMark, WrongTime, find_stretches
+from neumann.recovery.clock_errors import ClockError, TimeMark, find_stretches
 
 S = 1_000_000_000
 BEGUN_S = 36_000  # 10:00
@@ -16,11 +16,11 @@ def mark(index: int, time_s: float, clock_s: float, spread_s: float = 0.0) -> Ti
     return TimeMark(index, round(time_s * S), round(clock_s * S), round(error_s * S))
 
 
-def found(*marks: TimeMark) -> list[WrongTime]:
+def found(*marks: TimeMark) -> list[ClockError]:
     return find_stretches([TimeMark(0, 0, 0, 0), *marks], BEGUN_S * S)
 
 
-def refused(stretches: list[WrongTime], time_s: float) -> bool:
+def refused(stretches: list[ClockError], time_s: float) -> bool:
     return any(stretch.has(round(time_s * S)) for stretch in stretches)
 
 

@@ -11,7 +11,7 @@ import pytest
 from neumann.config import Config, RaftConfig
 from neumann.env import net
 from neumann.errors import Unavailable
-from neumann.node import host, lines
+from neumann.node import fencing, host
 from neumann.recovery.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.node.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
@@ -51,7 +51,7 @@ async def rejoined(running: list[Running], losers: list[Running]) -> None:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host, "_WATCH_S", 0.2)
-    monkeypatch.setattr(lines, "CLOCKS_APART_NS", 0)
+    monkeypatch.setattr(fencing, "CLOCKS_APART_NS", 0)
 
 
 async def test_the_old_majority_gives_way_to_a_restore(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
 ) -> None:
     """Bug: the restored node served beside the cluster that it had belonged to. It gives way also if it can't
     reach the others, and they reach it, however soon it learns that it can't."""
-    monkeypatch.setattr(lines, "LIMIT_ROUNDS", 2)
+    monkeypatch.setattr(fencing, "LIMIT_ROUNDS", 2)
     monkeypatch.setattr(net, "_REDIAL_S", 0.0)
     patient = RaftConfig(heartbeat_ms=20, election_timeout_ms=500)  # an election would end the old line
     configs = [replace(config, raft=patient) for config in configs_of(tmp_path, 3)]

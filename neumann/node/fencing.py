@@ -24,7 +24,7 @@ from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.manifest import TermGap
 from neumann.format.times import time_text
-from neumann.node.startup import Answer
+from neumann.node.startup import PeerReport
 
 LIMIT_ROUNDS = 10
 """So many rounds, one a second, a higher line waits for the judgment of a lower one."""
@@ -62,13 +62,13 @@ class Meeting(NamedTuple):
         return self.rounds > LIMIT_ROUNDS and not self.silent
 
 
-def lines_beside(own: History, answers: Mapping[str, Answer]) -> list[PeerTimeline]:
+def other_timelines(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
     """The other lines of this cluster that are led, and have not ended."""
     over = _ended(answers)
     return [line for line in led_beside(own, answers) if line.timeline not in over]
 
 
-def led_beside(own: History, answers: Mapping[str, Answer]) -> list[PeerTimeline]:
+def led_beside(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
     """The other lines of this cluster that are led, also if they say that they have ended."""
     return [
         PeerTimeline(answer.history.timeline, answer.history, answer.node_id)
@@ -80,7 +80,7 @@ def led_beside(own: History, answers: Mapping[str, Answer]) -> list[PeerTimeline
     ]
 
 
-def _ended(answers: Mapping[str, Answer]) -> set[Timeline]:
+def _ended(answers: Mapping[str, PeerReport]) -> set[Timeline]:
     return {a.history.timeline for a in answers.values() if a.ended and a.history is not None}
 
 
@@ -89,21 +89,23 @@ def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]
     won = [
         line
         for line in others
-        if line.timeline > own.timeline and stood_still(gaps, line.history.records[-1].time_ns)
+        if line.timeline > own.timeline and was_inactive(gaps, line.history.records[-1].time_ns)
     ]
     return max(won, default=None)
 
 
-def stood_still(gaps: Sequence[TermGap], at_ns: int) -> bool:
+def was_inactive(gaps: Sequence[TermGap], at_ns: int) -> bool:
     """Whether the log has no frames of one term clearly on both sides of that moment, which the clock of
     another node has measured."""
     return any(gap.last_ns - CLOCKS_APART_NS <= at_ns <= gap.first_ns + CLOCKS_APART_NS for gap in gaps)
 
 
-def meet(own: History, answers: Mapping[str, Answer], before: Meeting | None) -> Meeting | None:
+def meet(own: History, answers: Mapping[str, PeerReport], before: Meeting | None) -> Meeting | None:
     """What one more round of answers makes of a meeting with a lower line. None: no lower line is served, or
     none has answered for long."""
-    lower = min((line for line in lines_beside(own, answers) if line.timeline < own.timeline), default=None)
+    lower = min(
+        (line for line in other_timelines(own, answers) if line.timeline < own.timeline), default=None
+    )
     if lower is not None:
         return Meeting(lower, before.rounds + 1 if before is not None else 1)
     if before is None or before.lower.timeline in _ended(answers) or before.silent >= LIMIT_ROUNDS:

@@ -14,7 +14,7 @@ import asyncio
 from neumann.env.files import read_file
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.sim.checkers.archive import is_damaged
+from tests.sim.checkers.archive import is_corrupt
 from tests.sim.checkers.violation import require
 from tests.sim.disaster import rejoin
 from tests.sim.loop import Process, ProcessDied
@@ -30,7 +30,7 @@ STOPS_MAX = 10
 _LOOK_S = 0.05
 
 
-async def mend(world: World) -> None:
+async def repair_file(world: World) -> None:
     """Repair one machine after the other, as often as necessary. Violation if damage stays. A file that no
     peer has any more can't be repaired; then the node asks for a rejoin."""
     for machine in world.machines:
@@ -60,7 +60,7 @@ def move_damaged_away(world: World, said: str) -> bool:
         path = f"{ARCHIVE}/{name}"
         if f"{name}: exit: exit status {RefusedByState.exit_code}" in said:  # its stderr is only in the log
             data = read_file(world.shared, path)
-            require(is_damaged(data, name), f"the archive's {name} is good, and it is said: {said}")
+            require(is_corrupt(data, name), f"the archive's {name} is good, and it is said: {said}")
             world.note("moved away", path)
             world.shared.unlink(path)
             return True

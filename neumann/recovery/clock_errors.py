@@ -44,7 +44,7 @@ class TimeMark(NamedTuple):
         return f"--until-index {self.index}{clock}"
 
 
-class WrongTime(NamedTuple):
+class ClockError(NamedTuple):
     """A stretch of the log. Its first mark is the last one before it, its last the first one after it, unless
     time is wrong to the end."""
 
@@ -67,7 +67,7 @@ class WrongTime(NamedTuple):
         return max(mark.error_ns for mark in self.marks) / NS_PER_S
 
 
-def wrong_times(catalog: Catalog, history: History, index: int = 0) -> list[WrongTime]:
+def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[ClockError]:
     """The stretches of wrong time that the newest timeline of this history has from `index` on."""
     made = history.records[-1]
     marks = [TimeMark(made.base_index, made.fork_time_ns, 0, 0)]
@@ -75,10 +75,10 @@ def wrong_times(catalog: Catalog, history: History, index: int = 0) -> list[Wron
     return find_stretches(marks, made.time_ns)
 
 
-def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[WrongTime]:
+def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]:
     """The stretches of wrong time in a timeline that began at `begun_ns`. PURE. `marks` are in order, and the
     first one is right."""
-    found: list[WrongTime] = []
+    found: list[ClockError] = []
     right: list[TimeMark] = []
     wrong: list[TimeMark] = []
     for mark in marks:
@@ -94,7 +94,7 @@ def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[WrongTime]:
     return found
 
 
-def _add(found: list[WrongTime], right: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
+def _add(found: list[ClockError], right: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
     """Add the stretch of these marks. It begins at the last right mark whose time they don't call wrong."""
     wrong = [mark for mark in marks if mark.is_wrong]
     clocks = [mark.clock_ns for mark in wrong if mark.is_ahead and mark.clock_ns >= begun_ns]
@@ -105,16 +105,16 @@ def _add(found: list[WrongTime], right: list[TimeMark], marks: list[TimeMark], b
     while found and found[-1].marks[-1].index > marks[0].index:
         before = found.pop()
         marks = sorted({*before.marks, *marks})
-    found.append(WrongTime(tuple(marks)))
+    found.append(ClockError(tuple(marks)))
 
 
-def refuse_wrong_time(catalog: Catalog, path: RecoveryPath) -> None:
+def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:
     """BeyondArchive if the target, a time, is one at which log time was wrong. The exact time of a frame is
     taken: it was read from the log, and names that frame."""
     target, cut = path.target, path.cut
     if target.time_ns == cut.time_ns or (cut.next_frame and target.time_ns == cut.next_frame[1].time_ns):
         return
-    for stretch in wrong_times(catalog, cut.history, path.snapshot.manifest.point.index):
+    for stretch in clock_errors(catalog, cut.history, path.snapshot.manifest.point.index):
         if stretch.has(target.time_ns):
             first, last = stretch.marks[0].index, stretch.marks[-1].index
             raise BeyondArchive(

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.manifest import TermGap
-from neumann.node import lines
-from neumann.node.lines import LIMIT_ROUNDS, Meeting
-from neumann.node.startup import Answer
+from neumann.node import fencing
+from neumann.node.fencing import LIMIT_ROUNDS, Meeting
+from neumann.node.startup import PeerReport
 
 CLUSTER = b"c" * 16
 MINUTE_NS = 60 * 10**9
@@ -48,16 +48,16 @@ class Leader:
         self.has_ended = False
         self.writes = 0
 
-    def answer(self) -> Answer:
+    def answer(self) -> PeerReport:
         ended = self.has_ended or (self.meeting is not None and self.meeting.is_lost)
-        return Answer(f"n{self.history.timeline.counter}", history=self.history, leader="n", ended=ended)
+        return PeerReport(f"n{self.history.timeline.counter}", history=self.history, leader="n", ended=ended)
 
-    def hear(self, answers: dict[str, Answer]) -> None:
+    def hear(self, answers: dict[str, PeerReport]) -> None:
         if self.has_ended:
             return
-        self.meeting = lines.meet(self.history, answers, self.meeting)
-        others = lines.lines_beside(self.history, answers)
-        self.has_ended = lines.winner(self.history, self.gaps, others) is not None
+        self.meeting = fencing.meet(self.history, answers, self.meeting)
+        others = fencing.other_timelines(self.history, answers)
+        self.has_ended = fencing.winner(self.history, self.gaps, others) is not None
         self.has_ended |= self.meeting is not None and self.meeting.is_over
         self.writes += self.meeting is None
 
@@ -137,11 +137,11 @@ def test_a_peer_that_is_silent_for_long_is_not_waited_for() -> None:
 
 def test_who_has_no_leader_or_is_of_another_cluster_is_no_line_beside() -> None:
     own, other = Leader(1, 0, []), Leader(2, 5, []).answer()
-    assert lines.lines_beside(own.history, {"n2": other})
+    assert fencing.other_timelines(own.history, {"n2": other})
     assert other.history is not None
     stranger = other.history._replace(cluster_id=b"o" * 16)
     for answer in (other._replace(leader=""), other._replace(history=stranger), other._replace(ended=True)):
-        assert not lines.lines_beside(own.history, {"n2": answer})
+        assert not fencing.other_timelines(own.history, {"n2": answer})
 
 
 _times = st.integers(0, 1000)
