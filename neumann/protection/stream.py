@@ -90,6 +90,14 @@ class Stream:
         """A part may be missing: replace all of them by a sealed segment."""
         self.unconfirmed_index = max(self.unconfirmed_index, self.index)
 
+    def note_failure(self, error: NeumannError) -> None:
+        """Attach again. Corrupt may mean that the data key was replaced: recent uploads are then listed as
+        before, but cannot be read."""
+        self.is_attached = False
+        if isinstance(error, Corrupt):
+            self.unconfirmed_index = max(self.unconfirmed_index, self._replica.raft.commit_index)
+            self.uploaded.clear()
+
     async def run(self) -> None:
         """Upload until cancelled."""
         while True:
@@ -97,7 +105,7 @@ class Stream:
             try:
                 has_more = await self._step(self._replica.raft.commit_index)
             except NeumannError as error:
-                self.is_attached = False
+                self.note_failure(error)
                 self._failures.add("upload", error)
                 await asyncio.sleep(_CONFLICT_RETRY_S if isinstance(error, WrongHistory) else _RETRY_S)
                 continue

@@ -136,7 +136,8 @@ class Watch:
                 pause_s = self._interval_s if self._findings and self._findings.is_complete else 0.0
             except NeumannError as error:
                 self._failures.add("probe", error)
-                self._stream.is_attached, pause_s = False, _RETRY_S
+                self._stream.note_failure(error)
+                pause_s = _RETRY_S
             self._running_since_s = None
             self._wanted.clear()
             self.changed.set()

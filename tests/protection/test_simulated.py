@@ -26,7 +26,8 @@ def test_a_seed(seed):
     assert simulate(seed).counts["restores checked"]
 
 
-@pytest.mark.parametrize("seed", [8, 9, 188])  # 188 deletes both wrapped keys during a job
+# 188 deletes both wrapped keys during a job. In 1759, the leader uploads with a key that was just replaced.
+@pytest.mark.parametrize("seed", [8, 9, 188, 1759])
 def test_a_seed_with_encryption(seed, tmp_path):
     world = simulate(seed, new_key_file(tmp_path))
     assert world.counts["restores checked"]
