@@ -115,7 +115,7 @@ class ArchivedLog(Protocol):
         ...
 
     async def verify_or_repair(self, path: str) -> bool:
-        """Read every byte of a segment. False if it was damaged, and a peer's copy has replaced it. Corrupt
+        """Read every byte of a segment. False if it was corrupt, and a peer's copy has replaced it. Corrupt
         if no copy can replace it now."""
         ...
 
@@ -215,7 +215,7 @@ class Archiver:
 
     @property
     def is_held(self) -> bool:
-        """Whether nothing is archived here until somebody calls `begin`."""
+        """Whether nothing is archived here until `begin` is called."""
         return not self._is_asked and is_held(self._log.history(), self._log.archiving())
 
     def begin(self) -> None:
@@ -386,7 +386,7 @@ class Archiver:
 
     async def _break(self, first: int, last: int, reason: str) -> None:
         """Declare that no archive has these entries. Recovery then begins from a snapshot after them."""
-        before, self.given_up_through = self.given_up_through, last  # whoever waits for them sees this first
+        before, self.given_up_through = self.given_up_through, last  # a waiting caller sees this first
         if await self._say(Break(first, last, reason)):
             self._log.force_snapshot()
         else:

@@ -83,10 +83,10 @@ class CompleteSegment(NamedTuple):
 
 
 class Closer:
-    """Closes segments in a lane. `target` is the same place, with connections of its own.
+    """Closes segments in an I/O thread. `target` is the same destination, with connections of its own.
 
-    After `delay_s`, archive_command has mostly copied the segment to the same place. Then only the parts are
-    removed, and the two do not hinder each other.
+    After `delay_s`, archive_command has mostly copied the segment to the same destination. Then only the
+    parts are removed, and the two do not hinder each other.
     """
 
     def __init__(self, target: Backend, io_thread: IoThread, delay_s: float = 0.0) -> None:
@@ -200,7 +200,7 @@ class Parts:
             self._append(data, before)
 
     def _append(self, data: bytearray, before: LogPoint) -> None:
-        """Write frames that begin behind `before`, to the last part or to a new one."""
+        """Write frames that begin after `before`, to the last part or to a new one."""
         header = b""
         if not self._parts or not self._target.capabilities.append:
             header = segment_format.encode_header(

@@ -21,8 +21,8 @@ class Source(NamedTuple):
 
 
 def directory(files: Files, name: str, what: str) -> str:
-    """The directory `name` in its normal form. BadInput if it is no directory, NotFound if it is missing. Any
-    other error in reading it is passed on."""
+    """The directory `name` in its normal form. BadInput if it is not a directory, NotFound if it is missing.
+    Any other error in reading it is passed on."""
     path = normalize(name, what)
     if not files.exists(path):
         raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")

@@ -126,7 +126,7 @@ class Keyring:
                 f"the data key of {self._storage.location} was replaced, so earlier objects cannot be read",
                 remedy="take a new backup",
             )
-        if len(set(intact)) > 1 and not repair:  # writers can go on: either key works
+        if len(set(intact)) > 1 and not repair:  # writers can continue: either key works
             raise RefusedByState(
                 f"a key change of {self._storage.location} is not finished",
                 remedy="if it is not running, repeat neumann-admin key-change",

@@ -35,7 +35,7 @@ class Check(NamedTuple):
     ended_ns: int
     error: str
     timeline: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     rto_s: float | None = None
     rpo_s: float | None = None

@@ -23,7 +23,7 @@ from neumann.snapshot.segment_file import End, RestorePoint, Seal, SegmentScan
 
 _NAME = "headers"
 _PACKED_BYTES_MAX = 23 * 1024 * 1024
-"""A record may have 32 MiB, with base64. That is room for the newest 200,000 segments."""
+"""A record may have 32 MiB, with base64. That is enough for the newest 200,000 segments."""
 
 
 def known_segments(repository: RepositoryFiles) -> list[KnownSegment]:

@@ -53,7 +53,7 @@ class BackupInfo(NamedTuple):
     id: str
     name: str
     timeline: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     bytes: int
     rows: int | None

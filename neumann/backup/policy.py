@@ -60,7 +60,7 @@ class Keep(NamedTuple):
 
 
 class TimelineFact(NamedTuple):
-    """A timeline. Its own log begins behind `base_index`. It has the parent's entries up to `fork_index`.
+    """A timeline. Its own log begins after `base_index`. It has the parent's entries up to `fork_index`.
 
     `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
     its newest frame; 0 for none.
@@ -79,13 +79,13 @@ class BackupFact(NamedTuple):
     """A backup. `name` is its directory in the repository.
 
     `time_ns` is when the cluster was in this state: for the first backup after a restore, the time of the
-    restore. 0 if nobody knows; then the backup stays. `complete`: nothing is missing. `verified`: every byte
+    restore. 0 if it is unknown; then the backup stays. `complete`: nothing is missing. `verified`: every byte
     was read, and was good. `pinned_until_ns`: 0 for no pin. `failed`: its last check failed.
     """
 
     name: str
     timeline: Timeline
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     complete: bool
     verified: bool
@@ -116,8 +116,8 @@ class Facts(NamedTuple):
 class Plan(NamedTuple):
     """Why each backup and each segment stays, by name. `going` has the others, in the order to delete them.
 
-    Every moment from `since_ns` on can be restored, as far as the repository had it. `held` says why nothing
-    goes.
+    Every point in time from `since_ns` on can be restored, as far as the repository had it. `held` says why
+    nothing goes.
     """
 
     stays: dict[str, str]
@@ -172,7 +172,7 @@ def _nothing_goes(facts: Facts, since_ns: int, why: str) -> Plan:
 
 
 def _rival(facts: Facts, since_ns: int) -> str:
-    """Says which other line may be alive, or ""."""
+    """Says which other lineage may be alive, or ""."""
     made_ns = facts.lines[facts.own].made_ns
     for line in facts.lines.values():
         if line.timeline == facts.own or line.ended or line.last_time_ns < since_ns:
@@ -208,7 +208,7 @@ def _newest_of_each(backups: Iterable[BackupFact], period_ns: int, since_ns: int
 
 
 def _needed_log(facts: Facts, since_ns: int) -> dict[str, str]:
-    """The log from since_ns on, and what a restore to a moment there begins with, on every timeline."""
+    """The log from since_ns on, and what a restore to a time in it begins with, on every timeline."""
     found: dict[str, str] = {}
     since = time_text(max(0, since_ns), 0)
     for line in facts.lines.values():
@@ -237,7 +237,7 @@ def _needed_log(facts: Facts, since_ns: int) -> dict[str, str]:
 
 
 def _ancestry(facts: Facts, timeline: Timeline) -> dict[Timeline, int]:
-    """This timeline and its ancestors, each with the last index that this line has of it."""
+    """This timeline and its ancestors, each with the last index that this lineage has of it."""
     found: dict[Timeline, int] = {}
     last_index = 1 << 64
     line: TimelineFact | None = facts.lines[timeline]
@@ -257,7 +257,7 @@ def _age(backup: BackupFact) -> tuple[int, int]:
 
 
 def _worth(backup: BackupFact) -> tuple[bool, int]:
-    """On one line, the index alone says which is newer."""
+    """On one lineage, the index alone says which is newer."""
     return backup.verified, backup.index
 
 

@@ -25,7 +25,7 @@ Moved = Callable[[int], None]
 def copy_table(
     source: Openable, path: str, ref: TableRef, repository: RepositoryFiles, target: str, moved: Moved
 ) -> None:
-    """Copy the table at `path` of `source` to `target` in the repository. Corrupt if the source is damaged,
+    """Copy the table at `path` of `source` to `target` in the repository. Corrupt if the source is corrupt,
     or if the repository returns other bytes than it was given."""
     writing = repository.backend.upload(target)
     try:

@@ -144,7 +144,7 @@ def verify(
     report = _check_files(env, repository, scope, cluster, progress)
     if isinstance(repository, RepositoryFiles):
         if scope.record and scope.log and not report.ok:
-            sleep(_RECHECK_S)  # a concurrent upload or expiry can look like a problem for a moment
+            sleep(_RECHECK_S)  # a concurrent upload or expiry can cause a transient problem
             report = _check_files(env, repository, scope, cluster, progress)
         _check_rows(repository, scope, report)
         _test_restores(env, repository, scope, report, started_ns)

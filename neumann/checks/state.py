@@ -39,7 +39,7 @@ class Reference(NamedTuple):
     describe the state at `index`. A field that the file lacks is empty or None."""
 
     where: str
-    index: int | None  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int | None  # type: ignore[assignment]  # shadows tuple.index
     id: str = ""
     layout: bytes = b""
     rows: int | None = None
@@ -51,7 +51,7 @@ class State(NamedTuple):
     has the index that it was restored to, and a later one of its own."""
 
     id: str
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     content: ContentSummary
     indexes: frozenset[int]
 

@@ -108,7 +108,7 @@ def local(path: str | None) -> str:
 _OF_ARCHIVES = re.compile(
     r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
-"""What may be in a place that is read. A person may keep other things beside it."""
+"""What may be in a directory that is read. A person may keep other things beside it."""
 
 
 def resolve_location(path: str | None) -> str:
@@ -136,7 +136,7 @@ archive_options = functools.partial(_with, _ARCHIVE_OPTIONS, "archive", ArchiveO
 
 
 class TargetOptions(NamedTuple):
-    """The moment to go back to, as it was typed, and the timeline."""
+    """The recovery target, as it was given, and the timeline."""
 
     until: str | None = None
     until_index: int | None = None

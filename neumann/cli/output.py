@@ -121,7 +121,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], right: Sequence[bool]) ->
 
 @contextmanager
 def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Advance | None]:
-    """Around long work: gives it a function that draws a bar. None if standard error is no terminal, or
+    """Around long work: gives it a function that draws a bar. None if standard error is not a terminal, or
     `quiet`.
 
     The bar is wiped at the end, even if the work fails, so that only the result remains.

@@ -14,7 +14,7 @@ from neumann.format import names
 from neumann.format.segment import SEGMENT_MAGIC
 
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-"""The numbers of an OSError that mean: there is no room for what was to be written."""
+"""The numbers of an OSError that mean: there is no disk space for what was to be written."""
 _NO_ROOM = FULL - {errno.EFBIG}
 _AGAIN_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
@@ -29,7 +29,7 @@ def is_full(error: BaseException | None) -> bool:
 
 
 def no_file(path: str, kind: str) -> Corrupt:
-    """The error for opening something that is no regular file; `kind` as in interfaces.KINDS."""
+    """The error for opening something that is not a regular file; `kind` as in interfaces.KINDS."""
     what = f"{path}: is a {kind}, and no file"
     return Corrupt(what, remedy="move it away, and look who put it there", detail={"path": path})
 

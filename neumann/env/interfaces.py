@@ -1,9 +1,9 @@
 """The interfaces of env/: all that a node may ask of the outside. There are a real and a simulated set.
 
-Rules: disk calls are synchronous and raise OSError; code that must not block runs them in a `IoThread`. A
-lane runs its functions in order, one at a time, off the event loop, and calls back on the loop. The network
-is best effort: a message may be lost, duplicated, late or out of order, and a call may end without a known
-outcome.
+Rules: disk calls are synchronous and raise OSError; code that must not block runs them in an `IoThread`. That
+runs its functions in order, one at a time, off the event loop, and calls back on the loop. The
+network is best effort: a message may be lost, duplicated, late or out of order, and a call may end without a
+known outcome.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ DoneCallback = Callable[[Any, BaseException | None], None]
 
 
 class Clock(Protocol):
-    """Wall time names moments for people; monotonic time measures. Neither decides how entries apply (R3)."""
+    """Wall time is for people; monotonic time measures. Neither decides how entries apply (R3)."""
 
     def wall_ns(self) -> int:
         """Nanoseconds since 1970, UTC. May jump."""
@@ -28,7 +28,7 @@ class Clock(Protocol):
         ...
 
     def elapsed_ns(self) -> int:
-        """Nanoseconds; never goes back, and goes on while the machine sleeps."""
+        """Nanoseconds; never goes back, and keeps running while the machine sleeps."""
         ...
 
 
@@ -36,7 +36,7 @@ class Entropy(Protocol):
     """Randomness: ids and jitter."""
 
     def token(self, length: int) -> bytes:
-        """That many bytes that nobody can guess."""
+        """That many unpredictable bytes."""
         ...
 
     def randrange(self, stop: int) -> int:
@@ -99,7 +99,7 @@ class File(WritableFile, Protocol):
         ...
 
     def allocate(self, size: int) -> None:
-        """Reserve room up to `size`, as zeros; OSError ENOSPC if there is none."""
+        """Reserve disk space up to `size`, as zeros; OSError ENOSPC if there is none."""
         ...
 
 
@@ -107,7 +107,7 @@ class Openable(Protocol):
     """Files that can be opened by path."""
 
     def open(self, path: str) -> ReadableFile:
-        """Open for reading; Corrupt if it is no file."""
+        """Open for reading; Corrupt if it is not a file."""
         ...
 
 
@@ -115,7 +115,7 @@ class Files(Openable, Protocol):
     """Readable files by path: on a disk, on another host (`host:path`), or in a bucket (`s3://...`).
 
     A missing file raises FileNotFoundError, and nothing else does. Any other error is a failure, so the two
-    can't be confused. Opening something that is no file, such as a directory, or a FIFO without a writer,
+    can't be confused. Opening something that is not a file, such as a directory, or a FIFO without a writer,
     raises Corrupt and does not wait.
     """
 
@@ -140,7 +140,7 @@ class WritableFiles(Files, Protocol):
     """Files that can be written too. A rename, link, unlink or create is durable after sync_dir."""
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> WritableFile:
-        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is no file."""
+        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is not a file."""
         ...
 
     def rename(self, source: str, target: str) -> None:
@@ -176,7 +176,7 @@ class Disk(WritableFiles, Protocol):
         ...
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
-        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is no file."""
+        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is not a file."""
         ...
 
     def symlink(self, content: str, path: str) -> None:
@@ -220,7 +220,7 @@ class Jobs(Protocol):
         self, function: str, params: Mapping[str, object], *, is_idle: bool = False
     ) -> dict[str, Any]:
         """Call `module:function`(disk, params) there. MessagePack must be able to hold both mappings. With
-        `is_idle` it gets only the time that nobody else needs, in a process that ends with it."""
+        `is_idle` it gets only idle CPU time, in a process that ends with it."""
         ...
 
     async def close(self) -> None:

@@ -1,7 +1,7 @@
-"""The real lane: a dedicated thread with a queue.
+"""The real I/O thread: a dedicated thread with a queue.
 
 A round trip to a dedicated thread costs 24 us, to an executor 70 us, and every acknowledgement waits for the
-log's fsync in a lane. `done` is called through call_soon_threadsafe.
+log's fsync in an I/O thread. `done` is called through call_soon_threadsafe.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ loop, and a stall moves the work back to the thread."""
 
 
 class RealIoThread:
-    """See interfaces.Lane. Create it on the event loop that is to get the callbacks."""
+    """See interfaces.IoThread. Create it on the event loop that is to get the callbacks."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
@@ -35,7 +35,7 @@ class RealIoThread:
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
         self._submitted += 1
         self._queue.put((work, done))
-        if not self._is_started:  # most lanes of a small store never get any work
+        if not self._is_started:  # most I/O threads of a small store never get any work
             self._is_started = True
             self._thread.start()
 

@@ -1,4 +1,4 @@
-"""A lock between the event loop and the threads of the lanes, for the few values that both change."""
+"""A lock between the event loop and the I/O threads, for the few values that both change."""
 
 from threading import Lock as Mutex
 

@@ -25,7 +25,7 @@ class Together:
         self._later: list[bytes] = []
 
     def write(self, data: bytes) -> None:
-        """Send this behind all that was written before."""
+        """Send this after all that was written before."""
         if not self._later and monotonic() - self._wrote_s > _BEHIND_S:
             self._transport.write(data)
             self._wrote_s = monotonic()

@@ -204,7 +204,7 @@ def encode_open() -> bytes:
 
 
 def with_session(raw: bytes, session: int, serial: int) -> bytes:
-    """The same command in a client session; BadInput if it already has one, or is no command."""
+    """The same command in a client session; BadInput if it already has one, or is not a command."""
     command = decode(raw)
     if len(command) != 7 or command[4] or command[5]:
         raise BadInput("this command has a session and a serial of its own", remedy="name them once")
@@ -212,7 +212,7 @@ def with_session(raw: bytes, session: int, serial: int) -> bytes:
 
 
 def session_of(data: bytes) -> tuple[int, int]:
-    """(session, serial) of a command; (0, 0) if it has none or is no command. Decodes nothing else."""
+    """(session, serial) of a command; (0, 0) if it has none or is not a command. Decodes nothing else."""
     unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)), max_array_len=7)
     unpacker.feed(data)
     try:

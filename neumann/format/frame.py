@@ -62,7 +62,7 @@ _KINDS = {int(k): k for k in Kind}
 
 
 class CorruptFrame(Corrupt):
-    """Bytes that are no frame. `what` is "short", "header" or "body"; with "body" the header is good."""
+    """Bytes that are not a frame. `what` is "short", "header" or "body"; with "body" the header is good."""
 
     def __init__(self, what: str, message: str, header: FrameHeader | None = None) -> None:
         super().__init__(message)

@@ -78,7 +78,7 @@ class Seen(NamedTuple):
     Its own timeline is above all of them. `a | b` has the highest of both."""
 
     number: int = 0
-    index: int = 0  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index
     term: int = 0
     time_ns: int = 0
 
@@ -119,7 +119,7 @@ def to_plain(history: History) -> list[object]:
 
 
 def from_plain(plain: object) -> History:
-    """The inverse of to_plain; ValueError if `plain` is no history."""
+    """The inverse of to_plain; ValueError if `plain` is not a history."""
     cluster_id, rows = checked(plain, (bytes, tuple))
     if not rows:
         raise ValueError("not a timeline history")

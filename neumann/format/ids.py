@@ -41,7 +41,7 @@ class LogPoint(NamedTuple):
     The base of a log is a point too; its `chain` is the CRC of the timeline's history record.
     """
 
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     term: int
     chain: int
 
@@ -82,7 +82,7 @@ class Configuration(NamedTuple):
 
     `removed` holds the ids of nodes that an operator removed: they are not added again automatically. `held`
     holds learners that an operator wants to keep as learners: they are not promoted automatically. `replaced`
-    holds learners that came back in a voter's place with another disk: they vote again once they have caught
+    holds learners that came back to replace a voter, with another disk: they vote again once they have caught
     up.
     """
 
@@ -109,7 +109,7 @@ class Configuration(NamedTuple):
         return tuple(m.node_id for m in self.members if m.role == LEARNER)
 
     def with_member(self, member: Member) -> Configuration:
-        """The configuration with this member added, or put in the place of the one with its id. A voter is
+        """The configuration with this member added, or replacing the one with its id. A voter is
         never held or replaced."""
         others = [m for m in self.members if m.node_id != member.node_id]
         members = tuple(sorted([*others, member]))
@@ -126,7 +126,7 @@ class Configuration(NamedTuple):
         return Configuration(members, removed, _without(self.held, node_id), _without(self.replaced, node_id))
 
     def holding(self, node_id: str) -> Configuration:
-        """The configuration in which that learner stays a learner until somebody promotes it."""
+        """The configuration in which that learner stays a learner until an operator promotes it."""
         return self._replace(held=tuple(sorted({*self.held, node_id})))
 
     def replacing(self, node_id: str, storage_id: bytes) -> Configuration:

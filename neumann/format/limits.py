@@ -42,7 +42,7 @@ SESSION_SERIALS_MAX = 128
 """How many outcomes a session remembers, and so how many commands a client may have open in it."""
 
 TERM_GAPS_MAX = 64
-"""How many gaps between terms the state remembers, to know later when the cluster stood still."""
+"""How many gaps between terms the state remembers, to know later when the cluster was inactive."""
 
 FEATURE_LEVEL = 3
 """The newest feature level that this release writes and reads (docs/internals/format.md, "Versions")."""
@@ -51,4 +51,4 @@ ENCRYPTION_LEVEL = 3
 """From this level on, every member can write to an encrypted repository."""
 
 FENCING_LEVEL = 2
-"""The feature level from which on a line of history can end, and its gaps between terms are remembered."""
+"""The feature level from which on a timeline can end, and its gaps between terms are remembered."""

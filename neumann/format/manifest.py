@@ -78,7 +78,7 @@ class Manifest(NamedTuple):
 
     `configuration` is the one in force at that index. `block_bytes` is the cluster's block size for tables,
     set when the cluster was created. `sessions`: least recently used first. `term_gaps`: the newest.
-    `ended`: this line of history has ended at or before `point`. The last two came with feature level 2. They
+    `ended`: this timeline has ended at or before `point`. The last two came with feature level 2. They
     are written only where they say something, so other manifests have the bytes of level 1.
     """
 

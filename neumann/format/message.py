@@ -89,7 +89,7 @@ class SnapshotOffer(NamedTuple):
     """
 
     term: int
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     snapshot_term: int
     chain: int
     round: int
@@ -151,7 +151,7 @@ def encode(envelope: Envelope, frames: bytes = b"") -> bytes:
 
 
 def decode(data: bytes) -> Envelope:
-    """The message in `data`; BadInput if it is none, Corrupt if its frames are damaged."""
+    """The message in `data`; BadInput if it is invalid, Corrupt if its frames are corrupt."""
     try:
         plain: tuple[Any, ...] = msgpack.unpackb(data, use_list=False, max_array_len=UNCHECKED_ARRAY_MAX)
         cluster_id, counter, random, node_id, storage_id, number, fields, status, frames = plain

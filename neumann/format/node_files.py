@@ -36,10 +36,10 @@ class Identity(NamedTuple):
 class Vote(NamedTuple):
     """Term, vote and floor in one record, and how often this directory was started.
 
-    `voted_for` is a node id, or "" for nobody. `voted_storage` is the storage id of that candidate: if the
+    `voted_for` is a node id, or "" for no vote. `voted_storage` is the storage id of that candidate: if the
     old disk of a replaced member comes back, it is not the candidate that got the vote. The floor is the
-    (term, index) of the last frame that may have been acknowledged before damage was set aside; (0, 0) for
-    none.
+    (term, index) of the last frame that may have been acknowledged before corruption was set aside; (0, 0)
+    for none.
     """
 
     term: int = 0
@@ -60,7 +60,7 @@ class SyncMark(NamedTuple):
 
     segment_first: int
     offset: int
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     term: int
     chain: int
     manifest_index: int
@@ -143,7 +143,7 @@ def _slot_value(payload: tuple[object, ...], cls: type[T], where: str) -> tuple[
 
 
 def encode_note(words: Sequence[str]) -> bytes:
-    """A few words that only this node reads again, behind their checksum."""
+    """A few words that only this node reads again, after their checksum."""
     text = "\0".join(words).encode()
     return b"%08x\0%b" % (crc32c(text), text)
 

@@ -76,7 +76,7 @@ class RunPacker:
         self._pack = msgpack.Packer().pack
 
     def pack(self, messages: Sequence[object]) -> bytes:
-        """The messages, one behind the other."""
+        """The messages, concatenated."""
         packed: bytes = self._pack(messages)
         if len(packed) > _KEPT_BYTES_MAX:
             self._pack = msgpack.Packer().pack

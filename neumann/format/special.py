@@ -102,7 +102,7 @@ class Break(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The last entry of a line of history: the cluster goes on as `successor`. From feature level 2 on."""
+    """The last entry of a timeline: the cluster continues as `successor`. From feature level 2 on."""
 
     successor: Timeline
     why: str

@@ -78,7 +78,7 @@ class Columns(NamedTuple):
     times: Sequence[int]
 
     def version(self, place: int) -> Version:
-        """The version of the row at that place."""
+        """The version of the row at that position."""
         return self.values[place], self.revisions[place], self.times[place]
 
     def count_tombstones(self) -> int:

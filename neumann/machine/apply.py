@@ -67,7 +67,7 @@ class _Step(NamedTuple):
 
 
 class _NoCommand(Exception):
-    """The committed value is no command."""
+    """The committed value is not a command."""
 
 
 _MALFORMED = (_NoCommand, TypeError, ValueError, IndexError, KeyError)
@@ -284,7 +284,7 @@ def _plain_puts(command: Any) -> tuple[Sequence[str], Sequence[str], Sequence[by
 
 
 def _steps(command: Any) -> list[_Step]:
-    """The operations of a command; raises one of _MALFORMED if it is no command."""
+    """The operations of a command; raises one of _MALFORMED if it is not a command."""
     op, table, key, condition, session, serial, value = command
     if (session or serial) and not _is_session(session, serial):
         raise _NoCommand

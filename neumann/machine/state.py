@@ -1,4 +1,4 @@
-"""The small part of the state that is no row: what special entries set, and the sessions.
+"""The small part of the state that is not rows: what special entries set, and the sessions.
 
 Every manifest holds it, as of the manifest's index. Only `apply_special` changes it, with two exceptions:
 data frames also move `applied`, and apply.py changes the sessions.
@@ -22,7 +22,7 @@ class MachineState:
 
     `configuration_index` is the entry that set the configuration. A manifest does not keep that index; a
     state from a manifest has the manifest's own index instead. `term_gaps` are the newest gaps between two
-    terms, with the one that each Noop ends. So they tell when the cluster stood still (node/fencing.py).
+    terms, with the one that each Noop ends. So they tell when the cluster was inactive (node/fencing.py).
     """
 
     configuration: Configuration

@@ -21,7 +21,7 @@ _KEPT = 8
 
 
 class SnapshotCounts:
-    """The newest counts that somebody asked this node for."""
+    """The newest counts that were requested from this node."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

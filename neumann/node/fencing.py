@@ -27,16 +27,16 @@ from neumann.format.times import time_text
 from neumann.node.startup import PeerReport
 
 LIMIT_ROUNDS = 10
-"""So many rounds, one a second, a higher line waits for the judgment of a lower one."""
+"""So many rounds, one a second, a higher timeline waits for the judgment of a lower one."""
 
 BESIDE = "line.beside"
-"""The RPC by which the leader of a lower line says that it keeps running."""
+"""The RPC by which the leader of a lower timeline says that it keeps running."""
 CLOCKS_APART_NS = 1_000_000_000
 """The clocks of two nodes may differ by so much."""
 
 
 class PeerTimeline(NamedTuple):
-    """Another line that a peer serves, and which peer said so."""
+    """Another timeline that a peer serves, and which peer said so."""
 
     timeline: Timeline
     history: History
@@ -44,8 +44,8 @@ class PeerTimeline(NamedTuple):
 
 
 class Meeting(NamedTuple):
-    """A higher line and the lower one that it met. `rounds`: how often the lower one has answered. `silent`:
-    how many rounds have passed since. A link that flaps thus ends no meeting."""
+    """A higher timeline and the lower one that it met. `rounds`: how often the lower one has answered.
+    `silent`: how many rounds have passed since. A link that flaps thus ends no meeting."""
 
     lower: PeerTimeline
     rounds: int = 1
@@ -53,23 +53,23 @@ class Meeting(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the higher line is about to end. It says so to its peers."""
+        """Whether the higher timeline is about to end. It says so to its peers."""
         return self.rounds >= LIMIT_ROUNDS
 
     @property
     def is_over(self) -> bool:
-        """Whether the higher line ends now."""
+        """Whether the higher timeline ends now."""
         return self.rounds > LIMIT_ROUNDS and not self.silent
 
 
 def other_timelines(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
-    """The other lines of this cluster that are led, and have not ended."""
+    """The other timelines of this cluster that are led, and have not ended."""
     over = _ended(answers)
     return [line for line in led_beside(own, answers) if line.timeline not in over]
 
 
 def led_beside(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
-    """The other lines of this cluster that are led, also if they say that they have ended."""
+    """The other timelines of this cluster that are led, also if they say that they have ended."""
     return [
         PeerTimeline(answer.history.timeline, answer.history, answer.node_id)
         for _, answer in sorted(answers.items())
@@ -85,7 +85,7 @@ def _ended(answers: Mapping[str, PeerReport]) -> set[Timeline]:
 
 
 def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]) -> PeerTimeline | None:
-    """The highest line that was made while this one stood still; None if this line does not give way."""
+    """The highest timeline that was created while this one was inactive; None if this one is not fenced."""
     won = [
         line
         for line in others
@@ -95,14 +95,14 @@ def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]
 
 
 def was_inactive(gaps: Sequence[TermGap], at_ns: int) -> bool:
-    """Whether the log has no frames of one term clearly on both sides of that moment, which the clock of
+    """Whether the log has no frames of one term clearly on both sides of that time, which the clock of
     another node has measured."""
     return any(gap.last_ns - CLOCKS_APART_NS <= at_ns <= gap.first_ns + CLOCKS_APART_NS for gap in gaps)
 
 
 def meet(own: History, answers: Mapping[str, PeerReport], before: Meeting | None) -> Meeting | None:
-    """What one more round of answers makes of a meeting with a lower line. None: no lower line is served, or
-    none has answered for long."""
+    """What one more round of answers makes of a meeting with a lower timeline. None: no lower timeline is
+    served, or none has answered for long."""
     lower = min(
         (line for line in other_timelines(own, answers) if line.timeline < own.timeline), default=None
     )
@@ -114,6 +114,6 @@ def meet(own: History, answers: Mapping[str, PeerReport], before: Meeting | None
 
 
 def describe(history: History) -> str:
-    """A line, for people."""
+    """A timeline, for people."""
     newest = history.records[-1]
     return f"timeline {newest.timeline}, created at {time_text(newest.time_ns)} ({newest.reason})"

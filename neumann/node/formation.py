@@ -243,12 +243,12 @@ class Formation:
         adopt.write_vote(disk, self._paths, fetched.manifest, own.id, self._storage_id, term)
 
     def close(self) -> None:
-        """End the lane."""
+        """End the I/O thread."""
         self._io_thread.close()
 
 
 async def remedy_elsewhere(env: Env, config: Config) -> str:
-    """What the other nodes allow if the state of this stopped one is damaged; "" if none of them answers."""
+    """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them answers."""
     formation = Formation(env, config, Paths(config.node.data_dir), 0)
     try:
         return startup.remedy_elsewhere(formation.peers, await formation.ask(), config.backup.repo)

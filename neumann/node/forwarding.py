@@ -110,7 +110,7 @@ class LeaderCalls:
 class ForwardedWrites:
     """Single writes that a node without the leadership passes on, one task each.
 
-    This is not the hot way, because clients find the leader themselves. The bytes under way are limited, as
+    This is not the fast path, because clients find the leader themselves. The bytes under way are limited, as
     they are in the leader's own queue. A write above the limit fails at once.
     """
 
@@ -143,7 +143,7 @@ class ForwardedWrites:
             self._bytes -= cost
 
     def _take(self, size: int) -> int:
-        """Reserve room for a write of this size, and return what to give back; BackPressure if there is
+        """Reserve memory for a write of this size, and return what to give back; BackPressure if there is
         none."""
         cost = size + _TASK_BYTES
         if self._bytes and self._bytes + cost > self._bytes_max:

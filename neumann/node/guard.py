@@ -29,11 +29,11 @@ _TELL_TIMEOUT_S = 1.0
 
 
 class TimelineGuard:
-    """One node's view of the lines beside its own.
+    """One node's view of the timelines beside its own.
 
-    serves       False until the peers have answered, and while a lower line has not judged
+    serves       False until the peers have answered, and while a lower timeline has not evaluated it
     has_evaluated   a leader has asked them since this node's start
-    is_ending    this line is about to end, so other lines shall not end for it
+    is_ending    this timeline is about to end, so other timelines shall not end for it
     """
 
     def __init__(self, formation: Formation) -> None:
@@ -46,7 +46,8 @@ class TimelineGuard:
         self._callers: dict[str, PeerReport] = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
-        """(why this line does not serve, what to do), or empty texts if no other line is the reason."""
+        """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
+        reason."""
         if not self._beside:
             return "", ""
         other, own = self._beside[0], fencing.describe(replica.manifest.history)
@@ -57,7 +58,7 @@ class TimelineGuard:
         return f"{both}, which has no leader", judgment.rejoin(replica.identity.node_id, lost)
 
     def look(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
-        """Remember the lines that others lead."""
+        """Remember the timelines that others lead."""
         self._beside = fencing.other_timelines(replica.manifest.history, answers)
 
     async def ask(self, replica: Replica) -> dict[str, PeerReport]:
@@ -72,7 +73,7 @@ class TimelineGuard:
             answers |= {n: a for n, a in callers.items() if n in strangers and n not in answers}
             self.look(replica, answers)
             while self._beside and replica.raft.role == "leader" and not replica.is_settled:
-                await asyncio.sleep(_LOOK_AGAIN_S)  # who judges has applied an entry of its own term
+                await asyncio.sleep(_LOOK_AGAIN_S)  # it must first apply an entry of its own term
             if replica.raft.role == "leader" and not replica.has_ended:
                 await self._judge(replica, answers)
             return answers
@@ -107,8 +108,8 @@ class TimelineGuard:
             await self._tell_higher_lines(replica, fencing.led_beside(own, answers))
 
     async def _tell_higher_lines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
-        """Say that this line keeps running. Their nodes may not be able to ask. A line that is about to end
-        says that it has ended, and needs to hear it once more."""
+        """Say that this timeline keeps running. Their nodes may not be able to ask. A timeline that is about
+        to end says that it has ended, and needs to hear it once more."""
         own = replica.manifest.history
         told: list[object] = [replica.identity.node_id, encode(own)]
         for line in others:
@@ -118,15 +119,15 @@ class TimelineGuard:
                     await replica.env.net.call(address, fencing.BESIDE, told, _TELL_TIMEOUT_S)
 
     def told(self, replica: Replica, node_id: str, data: bytes) -> None:
-        """The leader of a lower line calls. It counts like an answer if it is a configured peer that can't be
-        asked, and no member here: a copy of a member's old disk may call too."""
+        """The leader of a lower timeline calls. It counts like an answer if it is a configured peer that
+        can't be asked, and no member here: a copy of a member's old disk may call too."""
         history = decode(data, f"the history that {node_id} sent")
         is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
         if is_stranger and history.timeline < replica.identity.timeline:
             self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
-        """Commit the last entry of this line. If that fails, the next round judges again."""
+        """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
         self.is_ending, self.serves = True, False
         if lost := judgment.only_here(replica.manifest.history, replica.raft.last.index, successor.history):
             why += f", which discards {lost} of this one"
@@ -137,7 +138,7 @@ class TimelineGuard:
             log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
 
     def _strangers(self, replica: Replica) -> dict[str, str]:
-        """Configured peers that this leader has not heard as members of its line lately."""
+        """Configured peers that this leader has not heard as members of its timeline lately."""
         now, states = replica.env.clock.monotonic_ns(), replica.peers.states
         heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
         return {n: address for n, address in self._formation.peers.items() if n not in heard}

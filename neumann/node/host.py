@@ -257,8 +257,8 @@ class Host:
         return await self._open() if self.on_disk.vote else True
 
     def _find_backups(self) -> Decision | None:
-        """Whether `[backup] protect` names a place that has backups already. Then all disks were lost, and an
-        empty cluster would begin where the old one has to come back."""
+        """Whether `[backup] protect` names a repository that has backups already. Then all disks were lost,
+        and an empty cluster would begin where the old one has to come back."""
         place = self.config.backup.protect
         if not place:
             return None
@@ -289,8 +289,8 @@ class Host:
         return decide(on_disk, own, self.formation.peers, answers, bootstrap=self._bootstrap, repo=repo)
 
     async def _open(self) -> bool:
-        """Open the replica. True if that has to be tried again, as for a damaged table that no peer can
-        supply yet. If somebody has put other state here, the node stays up, but serves nothing."""
+        """Open the replica. True if that has to be tried again, as for a corrupt table that no peer can
+        supply yet. If an operator has put other state here, the node stays up, but serves nothing."""
         try:
             opened = await opening.open_with_repair(
                 self.env,
@@ -333,9 +333,9 @@ class Host:
         return False
 
     def _check_state(self, *, is_led: bool) -> None:
-        """Where nobody leads, the advice may be to begin a cluster with the state of this node. Find out once
-        whether that is possible, and again later if it is not. A member may run with a damaged table, because
-        it reads only what it needs, and a leader's cluster mends it."""
+        """Without a leader, the advice may be to begin a cluster with the state of this node. Find out once
+        whether that is possible, and again later if it is not. A member may run with a corrupt table, because
+        it reads only what it needs, and a leader's cluster repairs it."""
         now_ns = self.env.clock.monotonic_ns()
         if is_led != self._is_led:
             self._is_led, self._check_at_ns = is_led, now_ns + int(_UNLED_S * 1e9)
@@ -527,8 +527,8 @@ class Host:
             await asyncio.gather(asyncio.sleep(_WATCH_S), self._ask_around(replica))
 
     async def _ask_around(self, replica: Replica) -> None:
-        """A leader asks whether another line of history is served. A replica without a leader asks whether
-        the cluster has removed it: nobody sends messages to a removed member."""
+        """A leader asks whether another timeline is served. A replica without a leader asks whether
+        the cluster has removed it: a removed member gets no messages."""
         has_lines = replica.state.feature_level >= FENCING_LEVEL
         self._check_state(is_led=bool(replica.raft.leader))
         if not self.formation.peers or (replica.raft.leader and not has_lines):
@@ -634,8 +634,8 @@ class Host:
             return await self._set_aside()
 
     async def _leave(self, peer: PeerReport | None) -> None:
-        """Close the replica, so that nobody counts on it, and ask the leader that `peer` knows for its final
-        consent (node/rejoin.py). If the leader refuses, the replica is opened again."""
+        """Close the replica, so that no quorum counts on it, and ask the leader that `peer` knows for its
+        final consent (node/rejoin.py). If the leader refuses, the replica is opened again."""
         self.decision = Decision(
             Action.WAIT, "waiting for the leader to confirm that this node's state can be set aside"
         )
@@ -677,8 +677,8 @@ class Host:
 
     def _rejoin_failed(self, error: Exception) -> BaseException:
         """The error for a rejoin that failed after the replica was closed. After DiskFull the node waits for
-        room; then it finishes the rejoin or runs as before. Any other error, such as StorageFailed, ends the
-        node."""
+        disk space; then it finishes the rejoin or runs as before. Any other error, such as StorageFailed,
+        ends the node."""
         if not is_full(error):
             failure = _failure_of(error)
             self.fail(failure)

@@ -28,9 +28,9 @@ class Holding(NamedTuple):
     """What a node has. Who has most is the maximum: the highest timeline, then the newest entry.
 
     - `timeline`: its counter. `end`: (term, index) of the last entry, (0, 0) for nothing.
-    - `whole`: a cluster can begin with it. No table or log is damaged, as far as the node knows.
+    - `whole`: a cluster can begin with it. No table or log is corrupt, as far as the node knows.
     - `member`: it is a member's state, with a log, and not only a snapshot.
-    - `votes`: it can elect a leader. A member can't whose vote is damaged, or that the others dial elsewhere.
+    - `votes`: it can elect a leader. A member can't whose vote is corrupt, or that the others dial elsewhere.
     - `aside`: the id in aside/, if the node has given its state up and nothing has replaced it.
     """
 
@@ -44,14 +44,14 @@ class Holding(NamedTuple):
 
 
 def rejoin(node_id: str, lost: str = "") -> str:
-    """For a node that is of no use as it is, where somebody else leads. `lost`: see `only_here`."""
+    """For a node that is of no use as it is, where another node leads. `lost`: see `only_here`."""
     cost = f", without {lost}" if lost else ""
     return f"neumann-admin rejoin on {node_id}, which sets its state aside and joins{cost}"
 
 
 def only_here(own: History, end_index: int, other: History) -> str:
     """What a node gives up if it leaves its history, which ends at `end_index`, for another one of the same
-    cluster: "27 entries behind index 67", or ""."""
+    cluster: "27 entries after index 67", or ""."""
     shared = sum(ours == theirs for ours, theirs in zip(own.records, other.records, strict=False))
     if not shared:
         return ""

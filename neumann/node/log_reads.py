@@ -88,8 +88,8 @@ class RestorePoints:
     """Finds restore points by reading the log. It reads each sealed segment once, and remembers its restore
     points as soon as all of it is committed.
 
-    It has a lane of its own and reads one segment at a time. While the archive is out of reach, the log can
-    grow to many GiB, and neither wal-receive nor an orderly stop may wait for all of that.
+    It has an I/O thread of its own and reads one segment at a time. While the archive is out of reach, the
+    log can grow to many GiB, and neither wal-receive nor an orderly stop may wait for all of that.
     """
 
     def __init__(self, env: Env) -> None:

@@ -198,7 +198,7 @@ class Node:
     # --- data ------------------------------------------------------------------------------------
 
     def submit_writes(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
-        """The hot way of writes. Each id is answered through the sink. A node that does not lead forwards
+        """The fast path of writes. Each id is answered through the sink. A node that does not lead forwards
         them."""
         replica = self.host.replica
         if replica is not None and replica.raft.role == "leader":
@@ -207,7 +207,7 @@ class Node:
             self._forwarded.submit(sink, ids, commands)
 
     def submit_gets(self, sink: Sink, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
-        """The hot way of reads of single rows."""
+        """The fast path of reads of single rows."""
         replica = self.replica
         if replica is None:
             sink.failed(ids, self.not_serving())

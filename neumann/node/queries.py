@@ -1,7 +1,7 @@
 """Reads of this node's own rows: scans, lists of tables, exact counts, the content digest, and SQL.
 
 Each read sees all rows at one index, because it uses one immutable view of the store. A linearizable read
-waits for a barrier first. Rows are read in worker threads (lanes), so the event loop continues.
+waits for a barrier first. Rows are read in I/O threads, so the event loop continues.
 Scans, counts and SQL statements use separate ones, so a short read never queues behind a long one.
 """
 
@@ -159,12 +159,12 @@ class Scans:
         return self._counted[1] if self._counted is not None else None
 
     def close(self) -> None:
-        """End the lanes."""
+        """End the I/O threads."""
         self._io_thread.close()
         self._count_thread.close()
 
     async def _read(self, io_thread: IoThread, work: Callable[[], Any]) -> Any:
-        """Read in a lane. A corrupt table file is first repaired from a peer, if possible."""
+        """Read in an I/O thread. A corrupt table file is first repaired from a peer, if possible."""
         return await self._reads.replica().repair.read_with_repair(lambda: io_thread.run(work))
 
     async def _view(self, stale: bool) -> Any:
@@ -236,13 +236,13 @@ class Queries:
             limit.given_up = True
 
     def close(self) -> None:
-        """End the lanes."""
+        """End the I/O threads."""
         for io_thread in self._io_threads:
             io_thread.close()
 
 
 class _Deadline:
-    """Ends a statement early. The event loop sets `given_up`, and the lane calls `check`."""
+    """Ends a statement early. The event loop sets `given_up`, and the I/O thread calls `check`."""
 
     def __init__(self, clock: Clock, left_s: float, limit_s: float) -> None:
         self.given_up = False

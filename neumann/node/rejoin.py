@@ -3,7 +3,7 @@
 Only an operator starts it, and nothing is destroyed: raft/ and store/ go to `aside/`. But the cluster may
 need the state of a voter. So `refusal` lets it go only for one of these reasons:
 
-- A peer's leader serves another history, and this node's state is no part of it.
+- A peer's leader serves another history, and this node's state is not part of it.
 - The leader has a majority of the voters without this node. They are up and have everything that is
   committed.
 - The cluster has removed this node (`was_removed`). A peer that has just joined can't confirm that, because
@@ -111,7 +111,7 @@ class Departure(NamedTuple):
     address: str = ""
 
     def at_least(self, start_number: int, term: int) -> Departure:
-        """The same with what the process remembers, which can be newer than a damaged disk."""
+        """The same with what the process remembers, which can be newer than a corrupt disk."""
         return self._replace(start_number=max(start_number, self.start_number), term=max(term, self.term))
 
 
@@ -177,7 +177,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
 async def respond_to_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
     """The leader's answer. `text` is "" for consent, otherwise the reason against it. The leader first waits
     half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
-    go on leading."""
+    continue to lead."""
     check_leads(replica)
     raft, node_id = replica.raft, departure.node_id
     named = raft.configuration.member(node_id)
@@ -208,7 +208,7 @@ def _objection(replica: Replica, departure: Departure) -> str:
         return "a membership change is in progress"
     named = raft.configuration.member(departure.node_id)
     if named is None or named.storage_id != departure.storage_id:
-        return ""  # another storage has its place, or it was removed: nobody counts on it
+        return ""  # another storage has replaced it, or it was removed: no quorum counts on it
     if departure.address and replica.silent_ns(departure.node_id) < _MOVED_SILENT_NS:
         return (
             f"{departure.node_id} still responds at {named.address}: what is at {departure.address} is a "

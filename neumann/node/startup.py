@@ -47,7 +47,7 @@ class Data(NamedTuple):
     """The newest complete data on a disk without a vote."""
 
     timeline: Timeline
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     digest: bytes
     time_ns: int
 
@@ -68,7 +68,7 @@ class DiskState(NamedTuple):
     - `unreadable`: why neither slot of the vote record or of the sync mark can be read. The node has lost its
       state.
     - `diverged`: how an earlier run found that this replica differs from the others.
-    - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may mend it, so it is
+    - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may repair it, so it is
     tried
       again.
     - `whole`: False if a check has found that no cluster can begin with this state.
@@ -203,7 +203,7 @@ def decide(
 def remedy_without_leader(
     on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
 ) -> str:
-    """What to do where a member runs and nobody leads."""
+    """What to do where a member runs and there is no leader."""
     silent = {peer: address for peer, address in peers.items() if peer not in answers}
     return way_on(_holdings(on_disk, node_id, answers), silent, repo)
 
@@ -236,7 +236,7 @@ def _as_member(
 ) -> Decision:
     """A node with a vote never gives it up because of what the network says (R12). A sole voter also waits if
     a peer serves any other history. But if a peer knows a leader of this node's own timeline, the node
-    runs. From feature level 2 on, members of two lines run, and their leaders judge (node/fencing.py)."""
+    runs. From feature level 2 on, members of two lines run, and their leaders decide (node/fencing.py)."""
     assert on_disk.history is not None
     own = on_disk.history
     removed = was_removed(on_disk, node_id, answers)
@@ -295,7 +295,7 @@ def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerRepo
     """WAIT if the cluster has removed this member. A peer of its timeline proves that: it knows a leader, and
     a committed configuration without this node that is not older than the newest one known here. A peer that
     knows a configuration with this node proves the opposite. The node gives nothing up, and asks until
-    somebody adds it again (R12)."""
+    an operator adds it again (R12)."""
     denying = None
     for answer in answers.values():
         if answer.history != on_disk.history or not answer.leader:
@@ -462,7 +462,7 @@ def _newest_configuration(
     own = newest.member(node_id)
     is_sure = len(newest.voters) > 1 and own is not None and address == own.address
     for path in () if is_sure else _segments_behind(disk, paths, manifest):
-        with contextlib.suppress(Corrupt):  # opening the log will report the damage
+        with contextlib.suppress(Corrupt):  # opening the log will report the corruption
             for configuration in configurations_of(read_file(disk, path), path):
                 newest = configuration
     return newest
@@ -486,7 +486,7 @@ def _node_id(disk: Disk, paths: Paths) -> str:
 
 
 def _newest_manifest(disk: Disk, paths: Paths) -> Manifest | None:
-    """The store's newest manifest. If it is damaged, its published copy takes its place, as when the replica
+    """The store's newest manifest. If it is corrupt, its published copy replaces it, as when the replica
     is opened: an older one may not know the other members."""
     manifest = None
     with contextlib.suppress(NeumannError):

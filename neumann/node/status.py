@@ -221,7 +221,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
 
 
 def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
-    """What is wrong with the archive, judged by what it lacks and not by whether a task runs. A single
+    """What is wrong with the archive, decided by what it lacks and not by whether a task runs. A single
     failure that the next attempt repairs does not count."""
     config = replica.config
     if archiver.is_held:

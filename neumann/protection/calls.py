@@ -16,7 +16,7 @@ _SLOWEST_BYTES_PER_S = 256 * 1024
 
 
 class Calls:
-    """A pool of lanes for idempotent work.
+    """A pool of I/O threads for idempotent work.
 
     A thread cannot be interrupted, and a timeout short enough for the RPO would never let a slow link finish.
     So a call that takes too long is started again beside the first attempt, and the first result counts.

@@ -101,7 +101,7 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        """The newest configuration in the log. It is in force from the moment it is appended."""
+        """The newest configuration in the log. It is in force as soon as it is appended."""
         return self._state.memberships.configuration
 
     @property
@@ -160,7 +160,7 @@ class Raft:
 
     @property
     def diverged(self) -> str:
-        """Why this node has stopped for good, or ""."""
+        """Why this node has stopped permanently, or ""."""
         return self._state.diverged
 
     # Inputs.
@@ -302,7 +302,7 @@ class Raft:
             self._leadership.unreachable(node_id)
 
     def diverge(self, reason: str) -> None:
-        """The embedder found that this node's data differs from the others' (R5): stop for good."""
+        """The embedder found that this node's data differs from the others' (R5): stop permanently."""
         self._state.diverge(reason)
         if self._leadership is not None:
             self._follow(self._state.term, "", reason)

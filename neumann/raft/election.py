@@ -2,7 +2,7 @@
 
 * A pre-vote changes nothing on either side. Only the winner of a pre-vote enters a new term.
 * A voter that heard from a leader within the shortest election timeout answers no request, except in a
-  leadership transfer. So a node that was cut off disturbs nobody when it comes back.
+  leadership transfer. So a node that was cut off disturbs no other node when it comes back.
 * A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
   back, it is another candidate with the same name. A candidate need not be in the voter's configuration
   (thesis 4.2.2), but it counts only the votes of the voters in its own.
@@ -46,7 +46,7 @@ class Election:
 
     def tick(self) -> bool:
         """One tick of a node that doesn't lead. True if it has waited long enough for a leader. A sole voter
-        has nobody to wait for."""
+        has no other voter to wait for."""
         self._elapsed_ticks += 1
         if self._elapsed_ticks >= self._timeout_ticks:
             return True

@@ -107,7 +107,7 @@ class Follower:
         diverge.
 
         Frames that are already here are skipped, so an old, shorter Append cuts nothing (known bug 17).
-        The log is cut only where a frame of another term has the same place.
+        The log is cut only where a frame of another term has the same index.
         """
         state = self._state
         for position, frame in enumerate(frames):

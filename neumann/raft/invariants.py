@@ -1,12 +1,12 @@
 """What must hold in one core after every input. For tests and the simulation, not for production.
 
-`check` looks at one moment. `check_step` compares two moments of the same core with only inputs between them
+`check` looks at one state. `check_step` compares two states of the same core with only inputs between them
 (a restart begins a new series). Both raise AssertionError. Other code, which sees all nodes, checks what
 holds between them: election safety, log matching, leader completeness.
 
 These include the invariants that SandTable (EuroSys 2024) found broken in other implementations of Raft: the
 commit index and the match indexes never fall, next is above match, a leader counts no entry of an earlier
-term, and the log is cut only where a conflicting frame takes the place.
+term, and the log is cut only where a conflicting frame replaces it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def observe(core: Raft) -> Observation:
 
 
 def check(core: Raft) -> None:
-    """Check a core at one moment."""
+    """Check a core in one state."""
     log = core.log
     assert log.base.index <= core.commit_index <= log.last.index
     assert core.applied_index <= core.commit_index
@@ -97,7 +97,7 @@ def _check_progress(core: Raft) -> None:
 
 
 def check_step(before: Observation, after: Observation) -> None:
-    """Compare two moments of one core."""
+    """Compare two states of one core."""
     assert after.term >= before.term, "the term fell"
     assert after.commit_index >= before.commit_index, "the commit index fell"
     assert after.applied_index >= before.applied_index

@@ -1,4 +1,4 @@
-"""What a leader knows about one other member: how far it matches, and how much is on its way there.
+"""What a leader knows about one other member: how far it matches, and how much is in flight to it.
 
     PROBE      the leader does not know where the logs agree: it asks with one message without frames,
                again at each heartbeat, and sends nothing else
@@ -78,7 +78,7 @@ class Progress:
             self._clear_flight()
 
     def sent(self, last_index: int, frame_count: int, run_bytes: int) -> None:
-        """Frames up to `last_index` are on their way; the next run starts after them."""
+        """Frames up to `last_index` are in flight; the next run starts after them."""
         assert self.mode is Mode.REPLICATE and last_index >= self.next_index
         self.in_flight.append((last_index, frame_count, run_bytes))
         self.frames_in_flight += frame_count

@@ -1,6 +1,6 @@
 """Questions about majorities. The functions are pure, and exact for any number of voters.
 
-An empty set of voters decides nothing: it elects nobody and commits nothing.
+An empty set of voters decides nothing: it elects no leader and commits nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """ReadIndex (thesis 6.4): which reads wait for which heartbeat round.
 
 A read is linearizable at the commit index with which its round began, once a majority has answered that round
-or a later one: that proves that nobody else led when the round was sent. All reads that came since the last
+or a later one: that proves that no other node led when the round was sent. All reads that came since the last
 round share the next one. At most ROUNDS_OUT_MAX rounds with reads are open at a time.
 """
 

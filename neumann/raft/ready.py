@@ -29,7 +29,7 @@ class Ready(NamedTuple):
     need_snapshot        follower: fetch this from the leader, then call `installed`. It comes again with
                          each heartbeat until the log can continue; ignore it while fetching
     role_changed         the role, the term or the known leader changed. A new leader proposes its NOOP
-    diverged             why this node has stopped for good (R5); comes once
+    diverged             why this node has stopped permanently (R5); comes once
     """
 
     vote: tuple[int, Candidate] | None

@@ -9,7 +9,7 @@
   tick or two later; while frames flow there is no such message.
 * With `config.holds_back`, a majority that has just committed something gets the next frames at once, and the
   other members get them with `send_held` or the next heartbeat. If one of the majority is slow, the others
-  answer before it and take its place. A round for reads spares the others too, if they lack nothing else.
+  answer before it and replace it. A round for reads spares the others too, if they lack nothing else.
 * No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
   call, so one message carries many frames and one round serves many reads.
 """
@@ -190,7 +190,7 @@ class Leadership:
                 self._last_majority = [v for v, at in zip(voters, reached, strict=True) if at >= index]
 
     def unreachable(self, node_id: str) -> None:
-        """Messages on their way to this member may be lost."""
+        """Messages in flight to this member may be lost."""
         progress = self.progress.get(node_id)
         if progress is not None and progress.mode is Mode.REPLICATE:
             progress.probe(progress.match_index + 1)

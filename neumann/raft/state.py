@@ -122,7 +122,7 @@ class State:
 
     def persisted(self, index: int, term: int, truncations: int) -> bool:
         """The log, as it was when a Ready carried these `truncations`, is durable up to the frame end (index,
-        term). Returns False if that is no news.
+        term). Returns False if that is already known.
 
         The report counts only if nothing was cut since then. A frame that was cut may have come back with
         exactly the same bytes; then it is being written again, and the report is about the first time
@@ -146,7 +146,7 @@ class State:
                 self.floor = (0, 0)
 
     def diverge(self, text: str) -> None:
-        """Stop for good, and cut nothing: this log can't be told from a wrong one (R5)."""
+        """Stop permanently, and cut nothing: this log can't be told from a wrong one (R5)."""
         if not self.diverged:
             self.diverged = text
             self.outbox.diverged = text

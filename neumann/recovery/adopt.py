@@ -52,7 +52,7 @@ class Fork(NamedTuple):
 
     seen              the new timeline is above all of this, and not older, even if a clock is wrong
     index_jump        this many indexes stay unused; None: as `index_jump()` says
-    new_cluster_id    the history begins anew, as that of another cluster
+    new_cluster_id    the history begins again, as that of another cluster
     start_paused      the new timeline takes no writes before resume-writes
     """
 
@@ -88,12 +88,12 @@ class Adopted(NamedTuple):
 
 
 def adopt(env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str = "") -> Adopted:
-    """Go on with the newest data of this directory, or with the named snapshot, as a new timeline.
+    """Continue with the newest data of this directory, or with the named snapshot, as a new timeline.
 
     Data are what a backup or `rm -rf raft/*` leaves: a store/, published snapshots, or a flat copy of one in
     raft/snapshots/. The rest of raft/ and store/ goes to aside/, and only after the new state is complete and
     durable. NotFound if there are no such data, Corrupt as in `newest_data`. The caller holds the directory's
-    lock. If there is a vote, somebody has chosen to give the member's state up for the named snapshot.
+    lock. If there is a vote, an operator has chosen to give the member's state up for the named snapshot.
     """
     disk = env.disk
     assert snapshot_id or not disk.exists(paths.vote), "there is a member's state here"
@@ -130,7 +130,7 @@ def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
 def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
     """The manifest that `adopt` would use, or None if there are no data.
 
-    Corrupt if a newer snapshot is there but damaged: only a person may decide to go back to an older one.
+    Corrupt if a newer snapshot is there but corrupt: only a person may decide to go back to an older one.
     """
     found = find_data(disk, paths)
     index = found[0].manifest.point.index if found else -1
@@ -148,7 +148,7 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
 
 
 def _age(manifest: Manifest) -> tuple[int, int]:
-    """Orders the snapshots of one line of history: by ancestry, then by index."""
+    """Orders the snapshots of one timeline: by ancestry, then by index."""
     return len(manifest.history.records), manifest.point.index
 
 
@@ -213,7 +213,7 @@ def seen_on_disk(disk: Disk, paths: Paths) -> Seen:
     """The highest timeline and index of the logs in a data directory and its aside/, by their names."""
     seen = Seen()
     for root in (paths, *(Paths(f"{paths.aside}/{old}") for old in disk.list(paths.aside))):
-        with contextlib.suppress(OSError):  # a damaged directory hinders no restore
+        with contextlib.suppress(OSError):  # a corrupt directory hinders no restore
             for timeline, index in filter(None, map(names.parse_segment, disk.list(root.wal))):
                 seen |= Seen(timeline.counter, index)
     return seen
@@ -228,11 +228,11 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
       recovery across this base needs none: until the pause ends, no leader makes a frame of client entries.
     - Archiving stays on if it was, with nothing of the new timeline archived yet. In a new cluster it is off.
     - Client sessions end: their answers may be of entries after the restored point, and no client follows to
-      another timeline by itself.
+      another timeline automatically.
     """
     old, cluster_id = manifest.history, fork.new_cluster_id
     number = max(old.timeline.counter, fork.seen.number)
-    if manifest.ended is not None:  # whoever overturns that end wants a higher timeline than its successor
+    if manifest.ended is not None:  # to override the fencing, the timeline must outrank its successor
         number = max(number, manifest.ended.successor.counter)
     fork_index, fork_time_ns = manifest.point.index, manifest.time_ns
     jump = index_jump(fork_time_ns, now_ns) if fork.index_jump is None else fork.index_jump
@@ -325,7 +325,7 @@ def write_vote(
     """Publish the snapshot, write the identity, and last the vote.
 
     After `install.place`, a joining node needs only this. An empty snapshot that is published here already
-    belongs to nobody: an interrupted start of a new cluster left it, maybe of another cluster.
+    has no owner: an interrupted start of a new cluster left it, maybe of another cluster.
     """
     history = manifest.history
     identity = Identity(history.cluster_id, history.timeline, node_id, storage_id)
@@ -340,5 +340,5 @@ def write_vote(
 
 
 def read_identity(disk: Disk, paths: Paths) -> Identity:
-    """Whose directory this is. FileNotFoundError if it has no owner yet, Corrupt if the file is damaged."""
+    """Whose directory this is. FileNotFoundError if it has no owner yet, Corrupt if the file is corrupt."""
     return node_files.decode_identity(read_file(disk, paths.identity), paths.identity)

@@ -67,14 +67,14 @@ class SegmentFile(NamedTuple):
 
 
 class KnownSegment(NamedTuple):
-    """A sealed segment whose headers somebody has read before, and the size that its file had."""
+    """A sealed segment whose headers were read before, and the size that its file had."""
 
     bytes: int
     scan: SegmentScan
 
 
 class LogPart(NamedTuple):
-    """The entries after_index+1 .. through_index of a segment. `number` is the stretch of the line of history
+    """The entries after_index+1 .. through_index of a segment. `number` is the stretch of the timeline
     that they are on (timelines.py)."""
 
     segment: SegmentFile
@@ -508,7 +508,7 @@ def describe_gap(timeline: Timeline, first_index: int, last_index: int) -> str:
 
 
 def describe_lost_log(directory: str, snapshot_id: str) -> str:
-    """One line for a place without any log, although the snapshot's cluster archived its log. "" for a place
+    """One line for a repository without any log, although the snapshot's cluster archived its log. "" for one
     without snapshots."""
     if not snapshot_id:
         return f"{directory} holds no log and no snapshot: nothing can be restored from it"

@@ -24,7 +24,7 @@ class TimeMark(NamedTuple):
 
     `clock_ns` is 0 in a marker of feature level 1, which says nothing."""
 
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     clock_ns: int
     error_ns: int
@@ -56,7 +56,7 @@ class ClockError(NamedTuple):
         return self.marks[0].time_ns < time_ns and (last.is_wrong or time_ns < last.time_ns)
 
     def around(self, time_ns: int) -> tuple[TimeMark, ...]:
-        """The marks next to the moment at which the clocks showed this time."""
+        """The marks next to the point at which the clocks showed this time."""
         shown = [mark.clock_ns or mark.time_ns for mark in self.marks]
         before = max((number for number, clock_ns in enumerate(shown) if clock_ns <= time_ns), default=0)
         return self.marks[before : before + 2]

@@ -2,7 +2,7 @@
 
 A copy of a data directory that runs as a second cluster has the same cluster id and timeline as the original,
 but a different log. If it stores a backup in the original's repository, that backup must not be restored. A
-missing log is no contradiction: the log of old backups has expired.
+missing log is not a contradiction: the log of old backups has expired.
 """
 
 from __future__ import annotations

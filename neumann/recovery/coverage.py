@@ -1,6 +1,6 @@
 """Compares an archive with the cluster that wrote it: could a new machine restore from the archive alone?
 
-The answer comes from the same functions as a restore. An archive cannot tell by itself that its newest files
+The answer comes from the same functions as a restore. An archive cannot show on its own that its newest files
 are missing, or that a copy of the cluster wrote them.
 """
 

@@ -19,7 +19,7 @@ _NO_EFFECT = "an entry that changes nothing"
 class EntrySummary(NamedTuple):
     """`what` is like `put cities/berlin` or `batch of 3 rows, cities/*`."""
 
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     what: str
 

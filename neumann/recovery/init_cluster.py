@@ -63,7 +63,7 @@ class InitOutcome(Enum):
 @dataclass(frozen=True, slots=True)
 class InitRequest:
     """What init-cluster was asked for. `peers` are the other configured nodes. `aside` is a directory
-    with a member's state that a restore has left: go on from there. `if_log_end`: see `refuse_changed`."""
+    with a member's state that a restore has left: continue from there. `if_log_end`: see `refuse_changed`."""
 
     data_dir: str
     node_id: str
@@ -206,7 +206,7 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
 
 def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
     """The restore that has left the member's state in `old`. None if the node has not gone on since then, or
-    goes on from that very state: it can be put back as it is."""
+    continues from that very state: it can be put back as it is."""
     try:
         now, then = load_newest(disk, paths.store), load_newest(disk, old.store)
     except Corrupt:
@@ -223,12 +223,12 @@ def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
 
 
 async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest, reason: str) -> InitReport:
-    """Go on alone with the member's state in `old`, up to the end of its own log."""
+    """Continue alone with the member's state in `old`, up to the end of its own log."""
     disk = env.disk
     catalog = Catalog(disk, old.wal)
     (manifest, directory), parts = _own_state(disk, old, catalog)
     seen = await refuse_living_cluster(env.net, request.peers, manifest.history.cluster_id)
-    with contextlib.suppress(Corrupt):  # nobody else counts on this vote any more
+    with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)
     fresh = swap.staging(paths)
@@ -248,7 +248,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
 
 
 def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """A job for env/worker.py: Corrupt if --new-timeline can't go on with the state in `data_dir`."""
+    """A job for env/worker.py: Corrupt if --new-timeline can't continue with the state in `data_dir`."""
     old = Paths(params["data_dir"])
     _own_state(disk, old, Catalog(disk, old.wal))
     return {}
@@ -269,7 +269,7 @@ def _newest_sound(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
     corruption = ""
     try:
         found = find_data(disk, old)
-    except WrongHistory:  # somebody's copy of another snapshot lies there too
+    except WrongHistory:  # a copy of another snapshot is there too
         stored = load_newest(disk, old.store)
         found = [LocalSnapshot(stored, old.store)] if stored is not None else []
     for data in found:

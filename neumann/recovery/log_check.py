@@ -39,7 +39,7 @@ class LogRange(NamedTuple):
 
 
 class LogCheck(NamedTuple):
-    """`ranges` are in order. `wrong` has an error for each gap, damaged file and file of another cluster.
+    """`ranges` are in order. `wrong` has an error for each gap, corrupt file and file of another cluster.
     `files_read` counts the files that were read to the last byte."""
 
     ranges: list[LogRange]
@@ -104,7 +104,7 @@ def _to_check(
 
 
 def exit_code_of(wrong: Sequence[NeumannError]) -> int:
-    """The exit code for all these errors, 0 for none. Damage counts before another cluster's files, then
+    """The exit code for all these errors, 0 for none. Corruption counts before another cluster's files, then
     gaps, then missing things."""
     for kind in (Corrupt, FormatTooNew, WrongHistory, ArchiveGap, BeyondArchive, NotFound):
         if any(isinstance(error, kind) for error in wrong):

@@ -82,7 +82,7 @@ class CutPoint(NamedTuple):
     """
 
     history: History
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     last_frame: tuple[SegmentFile, FrameHeader] | None
     next_frame: tuple[SegmentFile, FrameHeader] | None
@@ -129,7 +129,7 @@ class Reach:
     """How far the log leads towards a stop. If it is neither `complete` nor has an `error`, the archive ends
     before.
 
-    `error` is what is missing or damaged there, `note` a remark for people.
+    `error` is what is missing or corrupt there, `note` a remark for people.
     """
 
     number: int
@@ -218,7 +218,7 @@ def _check_one_cluster(catalog: Catalog) -> None:
 
 
 def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> History:
-    """The line of history that the target is on: the one that a person named, or that the rule gives."""
+    """The timeline that the target is on: the one that a person named, or that the rule gives."""
     if timeline:
         return timelines.find_timeline(catalog.histories, timeline)
     orphans = {
@@ -274,7 +274,7 @@ def _newest_uncontradicted(
 
 
 def _on_line(snapshots: Sequence[Snapshot], line: list[Stretch]) -> list[Snapshot]:
-    """The snapshots on this line, each with its position."""
+    """The snapshots on this lineage, each with its position."""
     found = []
     for snapshot in snapshots:
         history = snapshot.manifest.history
@@ -399,7 +399,8 @@ def follow_log(
 ) -> Reach:
     """Follow the log from a snapshot, which is not after `stop`.
 
-    With `bodies` every byte is checked, otherwise the headers of frames. Gaps and damage are in the result.
+    With `bodies` every byte is checked, otherwise the headers of frames. Gaps and corruption are in the
+    result.
     """
     manifest = snapshot.manifest
     reach = Reach(snapshot.position[0], manifest.point, manifest.time_ns)
@@ -426,7 +427,7 @@ def follow_log(
 def _likely_segments(
     catalog: Catalog, line: Sequence[Stretch], snapshot: Snapshot, stop: Stop
 ) -> Iterator[tuple[Timeline, int]]:
-    """The segments between snapshot and stop, judged by their names and first times."""
+    """The segments between snapshot and stop, chosen by their names and first times."""
     index = snapshot.manifest.point.index
     last_number, last_index = stop.position or (len(line) - 1, line[-1].fork_index)
     for number in range(snapshot.position[0], last_number + 1):
@@ -559,7 +560,7 @@ def _cold_error(catalog: Catalog, segment: tuple[Timeline, int]) -> NeumannError
 
 
 def _end_corrupt(found: SegmentScan, stop: Stop, reach: Reach) -> None:
-    """The rest of a segment can't be read. The frames before the damage are good, and may be enough."""
+    """The rest of a segment can't be read. The frames before the corruption are good, and may be enough."""
     if stop.time_ns == reach.time_ns or stop.position == (reach.number, reach.cursor.index):
         reach.complete = True
         return
@@ -570,7 +571,7 @@ def _end_corrupt(found: SegmentScan, stop: Stop, reach: Reach) -> None:
 
 
 def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
-    """The damaged segment that probably had this entry."""
+    """The corrupt segment that probably had this entry."""
     before = catalog.last_to_begin(stretch.timeline, index - 1)
     if before is None or catalog.is_partial(before):
         return None
@@ -610,7 +611,7 @@ def survey(
 ) -> Survey:
     """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
 
-    Windows leave out what is damaged. `running` is the timeline of a cluster that runs. `catalog` is that of
+    Windows leave out what is corrupt. `running` is the timeline of a cluster that runs. `catalog` is that of
     the source, if there is one already.
     """
     catalog = catalog or Catalog(disk, source.wal_directory)
@@ -650,7 +651,7 @@ def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -
 
 
 def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
-    """What can be restored along this line, oldest first."""
+    """What can be restored along this lineage, oldest first."""
     line = timelines.stretches(history)
     found: list[tuple[Window, Position]] = []
     for snapshot in sorted(_on_line(snapshots, line), key=lambda s: s.position):
@@ -669,7 +670,7 @@ def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -
 
 
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
-    """Why a restore to the end of this line would be refused, None if it would not. Reads headers only."""
+    """Why a restore to the end of this lineage would be refused, None if it would not. Reads headers only."""
     line = timelines.stretches(history)
     newest, rejected = _newest_uncontradicted(catalog, _on_line(snapshots, line))
     if newest is None:

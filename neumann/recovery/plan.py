@@ -46,7 +46,7 @@ from neumann.store.manifests import load_newest
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What wal-replay was asked for. A place is an absolute directory, `host:path`, `s3://...`, or "" for
+    """What wal-replay was asked for. A location is an absolute directory, `host:path`, `s3://...`, or "" for
     none. With `repository_alone` the snapshots of the data directory are not used, and never the one with the
     id `without`.
 
@@ -122,7 +122,7 @@ class Plan(NamedTuple):
 def plan_restore(env: Env, request: Request) -> Plan:
     """Find out what a restore will do.
 
-    Raises what `find_path` raises, NotFound for a missing place, and DiskFull if there is no room.
+    Raises what `find_path` raises, NotFound for a missing location, and DiskFull if there is no disk space.
     """
     prefetcher = _prefetcher(env, request)
     try:
@@ -210,7 +210,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
 
 def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
     """RefusedByState if this machine's clock is behind the clocks of the cluster at the end of the archive.
-    The new timeline would seem older than writes that it leaves out, so the old nodes would not give way to
+    The new timeline would seem older than writes that it leaves out, so the old nodes would not be fenced by
     it (node/fencing.py)."""
     seals = chain.from_iterable(catalog.seals(one.timeline, one.first_index) for one in catalog.newest())
     clocks = [seal.clock_ns for seal in seals if seal.error_ns <= TIME_ERROR_MAX_NS]
@@ -230,9 +230,9 @@ def _find_sound_path(
     notes: list[str],
     unused: Sequence[str],
 ) -> RecoveryPath:
-    """The path from the newest snapshot without any damage.
+    """The path from the newest snapshot without any corruption.
 
-    If the target can't be reached without a damaged snapshot, Corrupt names the first one. `unused` has a
+    If the target can't be reached without a corrupt snapshot, Corrupt names the first one. `unused` has a
     line for each incomplete snapshot, and explains a gap.
     """
     corruption: Corrupt | None = None
@@ -289,7 +289,7 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
 
 
 def _copied_bytes(env: Env, request: Request, path: RecoveryPath) -> int:
-    """The size of the tables that are copied. Linked ones need no room."""
+    """The size of the tables that are copied. Linked ones need no disk space."""
     if not path.snapshot.directory:
         return 0
     refs, reuse = path.snapshot.manifest.tables, reused_directories(env.disk, request)
@@ -381,7 +381,7 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 
 def _notes_on_local_log(disk: Disk, paths: Paths, path: RecoveryPath) -> list[str]:
-    """The log in the data directory may have entries that the archive lacks, and nobody else has."""
+    """The log in the data directory may have entries that the archive lacks, and that no other node has."""
     if path.target.kind is not TargetKind.LATEST:
         return []
     history = path.cut.history

@@ -111,8 +111,8 @@ class Replay:
         return self._state.manifest(self._snapshot, self._refs)._replace(history=history)
 
     def _enter_timeline(self, number: int) -> None:
-        """Go over to a later timeline, as its restore did: rows stay, pause and sessions end. It goes on even
-        if the one before had ended."""
+        """Go over to a later timeline, as its restore did: rows stay, pause and sessions end. It continues
+        even if the one before had ended."""
         while self._number < number:
             self._number += 1
             self._state.applied = self._line[self._number].base

@@ -243,7 +243,7 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
 
 
 def read_restored(env: Env, paths: Paths) -> Restored | None:
-    """The record of what this directory was restored from. None if there is none, or if it is damaged."""
+    """The record of what this directory was restored from. None if there is none, or if it is corrupt."""
     path = paths.restored
     try:
         return restored_format.decode(read_file(env.disk, path), path)
@@ -298,7 +298,8 @@ def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None)
 
 
 def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
-    """Refuse to replace a member of another cluster: somebody has named the wrong directory or archive."""
+    """Refuse to replace a member of another cluster: the operator has named the wrong directory or
+    archive."""
     if not env.disk.exists(paths.vote) or not env.disk.exists(paths.identity):
         return
     try:

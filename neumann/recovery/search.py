@@ -37,7 +37,7 @@ class Entry(NamedTuple):
     the matching rows, and `rows` all its rows. `conditional`: it may have changed nothing."""
 
     timeline: Timeline
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
     op: str
     table: str

@@ -80,7 +80,7 @@ def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
 
 
 def _line_facts(found: Survey, number: int) -> dict[str, Any]:
-    """One line of history: where it came from, how far it goes, and whether it lives."""
+    """One timeline: where it came from, how far it goes, and whether it lives."""
     line = found.lines[number]
     made = line.history.records[-1]
     runs = [run for run in found.check.ranges if run.timeline == line.timeline]

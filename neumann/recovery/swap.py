@@ -136,7 +136,7 @@ def list_aside(disk: Disk, root: str) -> list[Aside]:
 
 
 def delete_aside(disk: Disk, root: str, aside_id: str) -> int:
-    """Delete one of them for good. Returns its size. NotFound for an unknown id."""
+    """Delete one of them permanently. Returns its size. NotFound for an unknown id."""
     found = find_aside(disk, root, aside_id)
     disk.remove_tree(found.path)
     disk.sync_dir(Paths(root).aside)

@@ -49,7 +49,7 @@ class Target(NamedTuple):
     kind: TargetKind
     text: str
     time_ns: int = 0
-    index: int = 0  # type: ignore[assignment]  # shadows tuple.index, which nobody calls here
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index
     name: str = ""
     exclusive: bool = False
 

@@ -2,7 +2,7 @@
 
 A restore starts a new timeline, which shares its parent's entries up to the fork and numbers its own from a
 higher index. A `Lineage` is a timeline with its ancestors, or a list of stretches from fork to fork. A
-position is (number of the stretch, index). Indexes and times never decrease along a line.
+position is (number of the stretch, index). Indexes and times never decrease along a lineage.
 
 Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
 `lineage_of` applies one rule:
@@ -41,7 +41,8 @@ Position = tuple[int, int]
 
 
 class Stretch(NamedTuple):
-    """One timeline's part of the line: the entries base.index+1 .. fork_index. The last one has NO_FORK."""
+    """One timeline's part of the lineage: the entries base.index+1 .. fork_index. The last one has
+    NO_FORK."""
 
     history: History
     base: LogPoint
@@ -54,7 +55,7 @@ class Stretch(NamedTuple):
 
 
 def stretches(history: History) -> list[Stretch]:
-    """The line that ends with this history, oldest stretch first."""
+    """The lineage that ends with this history, oldest stretch first."""
     line = []
     for number in range(len(history.records)):
         part = History(history.cluster_id, history.records[: number + 1])
@@ -87,7 +88,7 @@ class Lineage(NamedTuple):
 
     @property
     def timeline(self) -> Timeline:
-        """The newest timeline of the line."""
+        """The newest timeline of the lineage."""
         return self.history.timeline
 
     @property
@@ -98,7 +99,7 @@ class Lineage(NamedTuple):
 
 
 def lineages_in(catalog: Catalog) -> list[Lineage]:
-    """Every line of history that the archive knows, the highest one last.
+    """Every timeline that the archive knows, the highest one last.
 
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
     why the time counts first. It is never lower in a higher timeline of today.
@@ -117,7 +118,7 @@ def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
 
 
 def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
-    """The line that the target means. WrongHistory if only a person can decide.
+    """The lineage that the target means. WrongHistory if only a person can decide.
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
@@ -166,7 +167,7 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
 
 
 def left_out_since(catalog: Catalog, latest: History, line: Lineage) -> int | None:
-    """The time from which on `latest` lacks what clients wrote on this line. None if it lacks nothing."""
+    """The time from which on `latest` lacks what clients wrote on this lineage. None if it lacks nothing."""
     if line.history == latest:
         return None
     after_index, since_ns = line.history.base.index, line.made_ns
@@ -177,7 +178,7 @@ def left_out_since(catalog: Catalog, latest: History, line: Lineage) -> int | No
 
 
 def _rivals(catalog: Catalog, lines: Iterable[Lineage], chosen: Lineage, until_ns: int) -> list[Lineage]:
-    """The other lines that have not ended, and took writes of clients after `chosen` was made."""
+    """The other lineages that have not ended, and took writes of clients after `chosen` was made."""
     return [
         line
         for line in lines
@@ -189,7 +190,7 @@ def _rivals(catalog: Catalog, lines: Iterable[Lineage], chosen: Lineage, until_n
 
 
 def _choice(catalog: Catalog, what: str, lines: list[Lineage], after_ns: int, until_ns: int) -> WrongHistory:
-    """The refusal that lists these lines, with what clients wrote on each in that time."""
+    """The refusal that lists these lineages, with what clients wrote on each in that time."""
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
     for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), []):

@@ -42,9 +42,9 @@ _LAG_SAMPLES_MAX = 100_000
 class Applier:
     """Applies committed frames to the replica's state and the store's memtable, and answers clients.
 
-    It never blocks the event loop. A lane reads the rows that a condition needs if they are not in memory,
-    and reads frames back from the log if they no longer are. If the store's flushes are too far behind, it
-    waits. So a slow node falls behind, but does not diverge.
+    It never blocks the event loop. An I/O thread reads the rows that a condition needs if they are not in
+    memory, and reads frames back from the log if they no longer are. If the store's flushes are too far
+    behind, it waits. So a slow node falls behind, but does not diverge.
 
     `ages` knows how long ago it applied an entry. `expiring` has the new records of rows that expire, for the
     leader: when on the clock that never jumps, address and revision (replica/expiry.py).
@@ -268,7 +268,7 @@ class Applier:
         if self._tail.pop(frame.header.first_index, None) is not None:
             self._tail_bytes -= len(frame.data)
 
-    # --- reads in a lane -------------------------------------------------------------------------
+    # --- reads in an I/O thread ------------------------------------------------------------------
 
     def _read_cold(
         self,

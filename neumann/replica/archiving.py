@@ -364,12 +364,12 @@ class ReplicaLog:
         return await self._proposer.submit_special(special)
 
     def close(self) -> None:
-        """Close the lane."""
+        """Close the I/O thread."""
         self._io_thread.close()
 
 
 def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, Sequence[Frame]]:
-    """(segment header, frames) of a part with these entries. Verifies every byte; run it in a lane."""
+    """(segment header, frames) of a part with these entries. Verifies every byte; run it in an I/O thread."""
     own = context.identity
     header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
     return encode_header(header), context.wal.read_frames(after.index, last_index)

@@ -67,7 +67,7 @@ class _Waiting:
     before: int | None = None
 
     def wake(self) -> None:
-        """Let the watcher go on."""
+        """Let the watcher continue."""
         if not self.woken.done():
             self.woken.set_result(None)
 
@@ -269,7 +269,7 @@ def _page(found: list[PackedChange], through: int) -> Page:
 
 
 class _Written(dict[str, Version]):
-    """Takes the place of a memtable, and remembers every write in its order. If one batch writes a row twice,
+    """Stands in for a memtable, and remembers every write in its order. If one batch writes a row twice,
     only the later write counts."""
 
     def __init__(self) -> None:

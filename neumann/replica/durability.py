@@ -28,11 +28,11 @@ _Callback = Callable[[BaseException | None], None]
 class Durability:
     """Writes one replica's log and vote, in the order of the core: vote, truncation, frames, then answers.
 
-    One lane writes. A batch is everything that queued while the lane wrote the batch before (group commit).
-    The answers that promise durability are sent after the batch, in the order in which they were staged. Then
-    the core is told. Before a truncation, the sync mark is lowered (R16). A failed write is final (R9). If
-    the disk has no room for the next segment, the write is repeated until it has, and nothing is acknowledged
-    meanwhile.
+    One I/O thread writes. A batch is everything that queued while the I/O thread wrote the batch before
+    (group commit). The answers that promise durability are sent after the batch, in the order in which they
+    were staged. Then the core is told. Before a truncation, the sync mark is lowered (R16). A failed write is
+    final (R9). If the disk has no space for the next segment, the write is repeated until it has, and nothing
+    is acknowledged meanwhile.
 
     The vote record also holds the core's floor. When the log reaches the floor again, the core drops it, but
     the vote is not written for that. So the floor on disk may be too high, but never too low.
@@ -75,7 +75,7 @@ class Durability:
         self._truncations = truncations
 
     def write(self) -> None:
-        """Start the next batch, unless the lane still writes the last one."""
+        """Start the next batch, unless the I/O thread still writes the last one."""
         if self._writing or self._stopped:
             return
         batch, vote, after = self._wal.take_batch(), self._vote_staged, self._after_sync
@@ -161,7 +161,7 @@ class Durability:
             self._io_thread.submit(work, done)
 
     def _retry_batch(self) -> None:
-        """Create the segment after a seal, for which the disk had no room.
+        """Create the segment after a seal, for which the disk had no space.
 
         The seal takes effect only then, and no other write may come for a long time.
         """
@@ -177,7 +177,7 @@ class Durability:
 
 
 class SyncMarkWriter:
-    """Writes one replica's sync mark, in its own lane. The mark is never ahead of fdatasync (R16).
+    """Writes one replica's sync mark, in its own I/O thread. The mark is never ahead of fdatasync (R16).
 
     Acknowledgements don't wait for it: the mark follows at most MARK_INTERVAL_S after `synced`. Before a
     truncation below the mark, `lower` makes a lower one durable, and no newer one is written until then.

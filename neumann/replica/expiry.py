@@ -126,7 +126,7 @@ class Expiry:
                 self.check()
             await asyncio.sleep(_POLL_S)
 
-    # --- reading, in a lane ----------------------------------------------------------------------
+    # --- reading, in an I/O thread ---------------------------------------------------------------
 
     def _read_table(self, view: View, index: int, found: list[_Due], after: str) -> None:
         """Read the records as they were at `index`, page by page, and keep those of the next minutes."""
@@ -246,7 +246,7 @@ class Expiry:
 
 
 def _undone_ns(history: History, written_ns: int) -> int:
-    """The time between the moments to which a cluster was restored and the restores, since `written_ns`."""
+    """The time between the targets to which a cluster was restored and the restores, since `written_ns`."""
     return sum(
         max(0, record.time_ns - record.fork_time_ns)
         for record in history.records

@@ -69,7 +69,7 @@ class Duties:
         self._snapshot_ns = self._clock.monotonic_ns()
 
     def timeline_ended(self) -> None:
-        """The last entry of this line of history is applied. One seal follows it, by each leader."""
+        """The last entry of this timeline is applied. One seal follows it, by each leader."""
         self._marker_index = 0
 
     def check(self, *, ticked: bool = False) -> None:
@@ -106,7 +106,7 @@ class Duties:
     def propose_marker(
         self, *, snapshot: bool = False, seal: bool = False, name: str = "", asked: bool = False
     ) -> int:
-        """Create a marker's frame now, and return its index. `asked`: somebody requested this snapshot."""
+        """Create a marker's frame now, and return its index. `asked`: a client requested this snapshot."""
         publish = Publish.NO
         if snapshot:
             due_ns = self._context.config.snapshot.publish_interval_s * _SECOND_NS
@@ -239,8 +239,8 @@ class Membership:
     from then until its next start: it closes first, and asks the leader after that.
 
     **A member that returns with an empty disk.** The configuration still has this voter with the lost
-    storage. The new storage must catch up before it may take the place. Until then, the old one is the voter,
-    in case it comes back.
+    storage. The new storage must catch up before it may replace the old one. Until then, the old one is the
+    voter, in case it comes back.
 
     - The configuration does not list both. Node ids name members everywhere, from the core to the metrics, so
       two members of one name would not work. It is not needed either: both storages have one address, so only
@@ -316,7 +316,7 @@ class Membership:
         return {"accepted": True, "text": "", "term": self._raft.term}
 
     async def move(self, member: Member, address: str) -> None:
-        """A member gives its state up at another address, and its place waits for it there. A voter is a
+        """A member gives its state up at another address, and its membership waits for it there. A voter is a
         learner until it has caught up."""
         configuration = self._raft.configuration
         if member.role == VOTER:

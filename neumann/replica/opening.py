@@ -54,7 +54,7 @@ _PUT_THERE = (
 async def open_with_repair(
     env: Env, io_thread: IoThread, paths: Paths, config: Config, metrics: Metrics, peers: list[str]
 ) -> DurableState:
-    """Run `open_replica` in the lane. Replace damaged tables with copies from `peers`, which are
+    """Run `open_replica` in the I/O thread. Replace corrupt tables with copies from `peers`, which are
     addresses."""
     repair = Repair(env, paths, metrics, peers)
     try:
@@ -100,9 +100,9 @@ class DurableState(NamedTuple):
     lag: ArchiveLag
     published: Manifest | None
     corruption: tuple[tuple[str, str], ...]
-    """(kind, outcome) of each damage found, for the metric corruption_total."""
+    """(kind, outcome) of each corruption found, for the metric corruption_total."""
     skipped_segments: tuple[str, ...]
-    """Segments before the log's base. Damage separates them from the log."""
+    """Segments before the log's base. Corruption separates them from the log."""
     skipped_entries: Skipped
 
 
@@ -177,7 +177,7 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
     """Publish the newest snapshot if a crash or an install left it unpublished.
 
     That needs a segment to begin right after the snapshot, because the log of a joining node begins with a
-    segment. After an install, the log does not tell whether somebody requested the snapshot. It is then kept
+    segment. After an install, the log does not tell whether a client requested the snapshot. It is then kept
     as a requested one, because the answer to that request may name this node.
     """
     point = manifest.point
@@ -208,7 +208,7 @@ def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) ->
 
 
 def _manifest_before(disk: Disk, paths: Paths, manifest: Manifest, error: ShortOfManifest) -> Manifest:
-    """The manifest before the newest, for a log that is damaged exactly where the newest one ends.
+    """The manifest before the newest, for a log that is corrupt exactly where the newest one ends.
 
     Nothing tells how the log continues there. A leader supplies the entries after the older manifest again,
     under a floor, and the marker among them makes the newer snapshot again. Raises `error` if there is no
@@ -242,7 +242,7 @@ def _read_required(disk: Disk, path: str) -> bytes:
 def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMark) -> Manifest:
     """The store's newest manifest.
 
-    If it is damaged, its published copy takes its place, or an older manifest, which the log continues. If
+    If it is corrupt, its published copy replaces it, or an older manifest, which the log continues. If
     the store has none, the newest published snapshot is put back. Corrupt for a missing table, because a peer
     may have it.
     """
@@ -392,7 +392,7 @@ def _later_configurations(
 class LogLoss:
     """Raises the floor when a start finds that the log lost frames that were once durable.
 
-    The log's recovery moves the damaged part to aside/, and a leader supplies it again by ordinary
+    The log's recovery moves the corrupt part to aside/, and a leader supplies it again by ordinary
     replication. Until then, this node may lack committed entries that it has acknowledged. So the vote record
     keeps a **floor**, a (term, index) that the log must reach again. Before that, the node does not campaign,
     and votes only for candidates whose log reaches the floor.
@@ -402,7 +402,7 @@ class LogLoss:
       was elected without this node, so it has everything that was committed. A log with a frame of that term
       has all of it too. So this node gives no vote until such a leader has supplied it, and never to a
       candidate that lacks what that leader had.
-    - A sole voter has nobody to supply it, so it refuses to start.
+    - A sole voter has no peer to supply it, so it refuses to start.
 
     Recovery calls this before it cuts anything. First the floor becomes durable, then the mark (R16).
     `configuration` is the newest one outside of the log, from `configuration_index`. `vote` and `mark` are

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 _CLOCK_KNOWN_NS = 600 * 1_000_000_000
 SILENT_TIMEOUTS = 10
-"""A voter's storage must be silent for this many election timeouts before another may take its place."""
+"""A voter's storage must be silent for this many election timeouts before another may replace it."""
 _LOG_INTERVAL_NS = 60 * 1_000_000_000
 
 
@@ -105,7 +105,7 @@ class Peers:
             self._send_cold(address, message)
 
     def _send_cold(self, address: str, message: Append) -> None:
-        """Read the frames from disk, for a follower far behind. Damage is mended first."""
+        """Read the frames from disk, for a follower far behind. Corruption is repaired first."""
         reading = self._reading.setdefault(address, [])
         reading.append(message)
 
@@ -236,7 +236,7 @@ class Peers:
         return self._clock.monotonic_ns() - since_ns
 
     def is_silent(self, node_id: str) -> bool:
-        """Whether the named storage has been silent for so long that a successor may take its place."""
+        """Whether the named storage has been silent for so long that a successor may replace it."""
         return self.silent_ns(node_id) >= self.silence_ns
 
     def voters_clocks(self) -> list[int]:
@@ -256,7 +256,7 @@ class Peers:
     def no_space_error(self, free_bytes_min: int) -> DiskFull | None:
         """An error if too many voters lack disk space for a majority to take a write, or None.
 
-        Voters that were never heard count as having room. SpaceWatch checks this node's own disk.
+        Voters that were never heard count as having disk space. SpaceWatch checks this node's own disk.
         """
         voters = self._memberships.voters
         full = self.without_space(free_bytes_min) if len(voters) > 1 else None

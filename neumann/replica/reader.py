@@ -42,8 +42,8 @@ class Reader:
     Reads that arrive during a round share the next one. A failed round is repeated, because a read changes
     nothing. A read fails only if no leader confirmed it for LEADER_WAIT_S.
 
-    A stale read needs no round. A lane reads rows that are not in memory, so the event loop never waits for
-    the disk. A read has no task and no future of its own. The memory of waiting reads is limited by
+    A stale read needs no round. An I/O thread reads rows that are not in memory, so the event loop never
+    waits for the disk. A read has no task and no future of its own. The memory of waiting reads is limited by
     `[raft] proposal_bytes_max`.
     """
 
@@ -304,7 +304,7 @@ class Reader:
 async def request_read_index(context: Context) -> int:
     """Ask the leader for an index at which reads are linearizable.
 
-    The leader answers its commit index of the moment when the call came, after a round has confirmed that it
+    The leader answers its commit index from when the call came, after a round has confirmed that it
     still leads. The call names cluster and timeline, because another node may listen at the leader's address
     now, and must not answer it (R11).
 

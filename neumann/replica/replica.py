@@ -4,7 +4,8 @@ Every write goes through `Replica._carry_out`, which keeps the order of durabili
 
     1. Stage what the core returned, in order: vote, truncation, frames.
     2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
-    3. Make it durable in one lane: the vote in both slots, then the log, with one fdatasync for all that
+    3. Make it durable in one I/O thread: the vote in both slots, then the log, with one fdatasync for all
+    that
        queued.
     4. Only then send the answers that promise durability, in order, and tell the core.
     5. Apply committed frames and answer clients.
@@ -69,7 +70,7 @@ _HOLD_S = 0.005
 """So long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
 write takes as much longer."""
 _STALL_NS = 1_000_000_000
-"""Nobody restores a cluster in less time."""
+"""No restore of a cluster takes less time."""
 
 
 class Replica(Context):
@@ -127,7 +128,7 @@ class Replica(Context):
         self.watch_history = WatchHistory(self, self.repair, changes, opened.skipped_entries)
         self.reader = Reader(self, self.repair)
 
-        # The files, and what a leader starts by itself.
+        # The files, and what a leader starts automatically.
         self.snapshots = Snapshots(
             self, self.repair, opened.manifest, opened.manifest_digest, opened.published
         )
@@ -440,7 +441,7 @@ class Replica(Context):
 
     @property
     def is_settled(self) -> bool:
-        """Whether this replica leads, and may judge by its state. An applied entry of the own term proves
+        """Whether this replica leads, and may act on its state. An applied entry of the own term proves
         that everything before it is applied too."""
         raft = self.raft
         settled = not self.has_ended and raft.role == "leader" and raft.own_term_committed
@@ -453,7 +454,7 @@ class Replica(Context):
 
     @property
     def has_stalled(self) -> bool:
-        """See Context. A node without peers has nobody who could decide without it."""
+        """See Context. A node without peers cannot be replaced while it is stalled."""
         if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
             return False
         limit_ns = max(_STALL_NS, self.config.raft.election_timeout_ms * 1_000_000)
@@ -501,8 +502,8 @@ class Stalls:
     """Finds a leader that makes no progress, so that it steps down and another node can lead.
 
     Each kind of waiting work has a position. A stall is a position that stays the same for ten election
-    timeouts; slow work changes its position and is no stall. Time is counted in ticks, because a process that
-    was suspended made no ticks. Counting begins with each term. So if a stalled leader is elected again,
+    timeouts; slow work changes its position and is not a stall. Time is counted in ticks, because a process
+    that was suspended made no ticks. Counting begins with each term. So if a stalled leader is elected again,
     because no other node can be, it has that long to bring the others up to date.
     """
 

@@ -63,7 +63,7 @@ class WatchHistory:
         changes.resume(saved.after, saved.flags)
 
     def save(self, index: int) -> None:
-        """A snapshot marker was applied. The lane writes the file before that snapshot's manifest."""
+        """A snapshot marker was applied. The I/O thread writes the file before that snapshot's manifest."""
         context, changes = self._context, self._changes
         skipped = Skipped(str(context.identity.timeline), changes.known_after, index, changes.skipped_flags())
 

@@ -73,8 +73,8 @@ class Route:
     """A handler with its declaration. `role`: what a caller must be allowed to do (server/access.py).
 
     `body` has the keys of an object, or is one Input for a whole JSON value. `answers` and `statuses` are
-    those of a successful request. `streams`: what it answers if it is asked to go on. `items_max`: how many
-    JSON items a body may have (values.parse).
+    those of a successful request. `streams`: what it answers if it is asked to continue. `items_max`: how
+    many JSON items a body may have (values.parse).
     """
 
     method: str

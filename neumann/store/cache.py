@@ -3,7 +3,7 @@
 `BlockCache` helps reads that are close together; it drops the least recently used entry first. It takes a
 block only at the second lookup, so scattered reads displace nothing. `RowCache` helps rows that are read
 again and again, wherever they are: it pays only for the row, and not for the neighbours in its block. The
-event loop looks into both while lanes fill them; no mutex is held during a read.
+event loop looks into both while I/O threads fill them; no mutex is held during a read.
 """
 
 from __future__ import annotations

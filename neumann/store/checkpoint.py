@@ -7,7 +7,7 @@ Markers are processed in order, one at a time:
 
 The content of a manifest never depends on when a job ends (compaction.py); only the time until it is made
 does. So a slow node falls behind, but does not diverge. Everything here runs on the event loop; jobs run in
-the helper process, and disk work in the lane.
+the helper process, and disk work in the I/O thread.
 
 A job runs again if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
 the pipeline waits for disk space. Any other error ends it: it calls `failed` once, and makes no more
@@ -285,8 +285,8 @@ class Checkpointer:
                 return TableRef(*fields) if fields else None
 
     async def _on_disk(self, work: Callable[[], Any]) -> Any:
-        """Do small disk work in the lane. Repeat it if the disk was full, and once if a corrupt table was
-        repaired."""
+        """Do small disk work in the I/O thread. Repeat it if the disk was full, and once if a corrupt table
+        was repaired."""
         is_repaired = False
         while True:
             try:

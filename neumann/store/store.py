@@ -7,7 +7,7 @@ of the cache is for single rows found in tables, the rest for blocks (cache.py).
 
 Only the event loop changes an LsmTree. It writes rows into `active`, freezes it at a snapshot marker, and
 adopts the manifest that a checkpoint made. All levels are in one immutable value, which is replaced as a
-whole. So a lane's thread that has taken it can read undisturbed while the loop continues.
+whole. So an I/O thread that has taken it can read undisturbed while the loop continues.
 """
 
 from __future__ import annotations
@@ -189,7 +189,8 @@ class LsmTree:
     def adopt(self, manifest: Manifest, tables: tuple[Table, ...] | None = None) -> None:
         """Switch to a newer manifest, and drop the frozen memtables that it includes.
 
-        `tables` is what `open_tables` returned for it in a lane; without it, this opens the tables itself.
+        `tables` is what `open_tables` returned for it in an I/O thread; without it, this opens the tables
+        itself.
         """
         assert manifest.point.index >= self.manifest.point.index
         opened = self.open_tables(manifest) if tables is None else tables

@@ -78,7 +78,7 @@ class Context(ABC):
         down."""
 
     def timeline_error(self) -> NeumannError | None:
-        """Why this line of history takes no writes and confirms no reads any more; None while it lives."""
+        """Why this timeline takes no writes and confirms no reads any more; None while it lives."""
         ended = self.state.ended
         if ended is None:
             return None

@@ -182,7 +182,7 @@ class Repair:
         elif self._is_needed(file):
             await self.segments.io_thread.run(
                 replace
-            )  # if the segment is dropped now, this lane unlinks it later
+            )  # if the segment is dropped now, this I/O thread unlinks it later
         else:
             await self._io_thread.run(partial(disk.unlink, part.path))
             raise NotFound(f"{file.path} was dropped from the log concurrently")
@@ -279,8 +279,8 @@ class SealedSegments:
     def end(self, name: str) -> LogPoint | None:
         """Where a final segment ends, or None if that is unknown now.
 
-        For a segment before the log's base, it reads the header of the next file, so call it in a lane. If
-        that file is corrupt too, the end is unknown.
+        For a segment before the log's base, it reads the header of the next file, so call it in an I/O
+        thread. If that file is corrupt too, the end is unknown.
         """
         parsed, wal = names.parse_segment(name), self._wal
         assert parsed is not None, name

@@ -41,8 +41,8 @@ class Scrub:
 
     The first pass begins 60 s after the start, or immediately if the start had to skip corruption
     (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `ask` begins one
-    now. A pass runs in its own lane and reads at most [store] scrub_bytes_per_s. With 0, it runs only on
-    request.
+    now. A pass runs in its own I/O thread and reads at most [store] scrub_bytes_per_s. With 0, it runs only
+    on request.
 
     A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
     the pass. Corruption is repaired from a peer (upkeep/repair.py), and the newest manifests from memory. If

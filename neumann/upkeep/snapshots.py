@@ -201,7 +201,7 @@ class Snapshots:
         self._publish_next()
 
     def _publish(self, manifest: Manifest, asked: bool) -> None:
-        """Publish and prune, in the lane. The replica may have ended while this waited there."""
+        """Publish and prune, in the I/O thread. The replica may have ended while this waited there."""
         if self._stopped:
             return
         publish.publish(self._disk, self._paths, manifest, asked=asked)
@@ -216,8 +216,8 @@ class Snapshots:
     async def audit(self) -> None:
         """Link files again that users deleted from the newest published snapshot, and renew the pair.
 
-        This runs in the lane that publishes and prunes. Otherwise one could take the unfinished work of the
-        other for leftovers.
+        This runs in the I/O thread that publishes and prunes. Otherwise one could take the unfinished work of
+        the other for leftovers.
         """
         self.renew_pair()
         published = self.published

@@ -1,7 +1,7 @@
-"""The log of one node: stage on the event loop, write in the lane, read from anywhere.
+"""The log of one node: stage on the event loop, write in the I/O thread, read from anywhere.
 
 Invariants:
-  - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one lane.
+  - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one I/O thread.
   - The columns in memory describe what was staged; `synced` is how far that is durable.
   - A frame after a seal goes to a new segment, which is created in the same batch as the seal.
   - The tail cache holds all frames that are not yet durable, so whatever was staged can be read immediately.
@@ -144,7 +144,8 @@ class Log:
         return Synced(segment.first_index, segment.offset(count), point)
 
     def drop_before(self, index: int) -> Drop | None:
-        """Forget whole sealed segments that end at or before `index`. Run the returned Drop in the lane.
+        """Forget whole sealed segments that end at or before `index`. Run the returned Drop in the I/O
+        thread.
 
         The caller gets `index` from wal/retention.py. None if no segment can go.
         """
@@ -156,7 +157,8 @@ class Log:
 
     def drop_all_through(self, index: int) -> Drop:
         """Forget every segment before the one that continues `index`, and also the files before the base,
-        even if they are corrupt: the log will not take them in again. Run the returned Drop in the lane."""
+        even if they are corrupt: the log will not take them in again. Run the returned Drop in the I/O
+        thread."""
         segments = self._segments
         count = sum(segment.last_index <= index for segment in segments[:-1])
         return self._forget(count, index)
@@ -200,7 +202,7 @@ class Log:
         return True
 
     def close(self) -> None:
-        """Close the open segment, after the lane's last batch. Syncs nothing: what is acknowledged is
+        """Close the open segment, after the I/O thread's last batch. Syncs nothing: what is acknowledged is
         synced."""
         self._writer.close()
 

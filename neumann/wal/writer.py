@@ -1,4 +1,5 @@
-"""The lane's side of the log: does what the event loop has decided, in order, and syncs once for each batch.
+"""The I/O thread's side of the log: does what the event loop has decided, in order, and syncs once for each
+batch.
 
 Rules:
   - A truncation is durable before a byte is written after it. Later segments are unlinked, newest first; then
@@ -76,7 +77,8 @@ Operation = Append | Seal | Create | Truncate
 
 
 class Writer:
-    """The one writer of a log, for its lane only. Any thread may read these, which change when a batch runs:
+    """The one writer of a log, for its I/O thread only. Any thread may read these, which change when a batch
+    runs:
 
     place            the durable end of the log
     truncations      how many truncations are done
@@ -213,7 +215,7 @@ class Writer:
 
 
 class WriteBatch:
-    """All that was staged since the last batch: one unit of work for the lane (group commit).
+    """All that was staged since the last batch: one unit of work for the I/O thread (group commit).
 
     `lower_to`: before a batch that truncates runs, a sync mark above this position must be lowered to it,
     durably. None if the batch truncates nothing. Run the batches of a log in the order in which they were
@@ -243,8 +245,8 @@ class WriteBatch:
 
 
 class Drop:
-    """The lane's part of dropping the log up to `last_index`, the end of a segment. It also drops what lay
-    before the log's base. A crash in between leaves no gap: the oldest files go first."""
+    """The I/O thread's part of dropping the log up to `last_index`, the end of a segment. It also drops what
+    lay before the log's base. A crash in between leaves no gap: the oldest files go first."""
 
     __slots__ = ("_files", "_last_index")
 
