@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 from types import SimpleNamespace
 
 import pytest
 
-from neumann.backup import guard, inventory, manage
+from neumann.backup import create, guard, inventory, manage
+from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.copy import copy
 from neumann.backup.create import remove_leftovers
-from neumann.backup.expire import expire
+from neumann.backup.expire import expire, mark
 from neumann.backup.integrity import read_backup
+from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
-from neumann.backup.repository import BACKUP, BEGUN, CHECK
+from neumann.backup.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
 from neumann.config import BackupConfig
-from neumann.errors import BadInput, Corrupt
+from neumann.errors import BadInput, Corrupt, RefusedByState
 from neumann.snapshot.segment_file import intact_frames
+from tests.backends import memory
 from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.recovery.world import SECOND, T0, segment_files
 
@@ -163,3 +167,80 @@ def test_an_empty_name_selects_no_backup(months, action):
     with pytest.raises(BadInput):
         action(months.repository(), "")
     assert files_in(months.path) == before and not months.repository().record_names("pin")
+
+
+def test_a_mark_from_the_future_starts_the_hour_again(months):
+    repository, before = months.repository(), files_in(months.path)
+    assert expire(repository, KEEP, lambda: T0 + DAY, confirm=True).marked
+    again = expire(repository, KEEP, lambda: T0, confirm=True)
+    assert again.marked and files_in(months.path) == before
+
+
+def test_a_corrupt_table_file_stays_marked_until_it_is_gone(months):
+    storage, repository = in_memory(months)
+    table = f"tables/{min(repository.find('latest').tables)}"
+    storage.corrupt(table, 20)
+    mark(repository, [table, f"snapshots/1-1/{table.partition('/')[2]}"], T0, corrupt=True)
+    expire(repository, Keep(), lambda: T0 + 2 * DAY, confirm=True)
+    assert table in repository.marked().paths
+    repository.remove(table)
+    expire(repository, Keep(), lambda: T0 + 2 * DAY, confirm=True)
+    assert not repository.record_names(MARKED)
+
+
+def test_a_record_without_read_permission_is_corrupt(months, monkeypatch):
+    repository = months.repository()
+    manage.pin(repository, "latest")
+    read = repository.read
+
+    def denied(path):
+        if f"/{PIN}/" in path:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return read(path)
+
+    monkeypatch.setattr(repository, "read", denied)
+    assert [*repository.records(PIN).corrupt] == [repository.find("latest").id]
+
+
+def test_a_backup_that_has_lost_a_file_is_not_listed_as_verified(months):
+    repository = months.repository()
+    next((months.path / "snapshots" / repository.find("latest").id).glob("*.table")).unlink()
+    assert [one.verified for one in list_repository(repository, KEEP, T0).backups[:2]] == [False, True]
+
+
+def test_a_backup_that_failed_its_check_is_not_a_base_for_a_window(months):
+    repository = months.repository()
+    *_, second, oldest = repository.backups()
+    segment_files(f"{months.path}/wal")[0].unlink()
+    timeline = str(months.cluster.manifest.history.timeline)
+    write_check(repository, Check(oldest.id, READ, T0 + 9 * DAY, "corrupt", timeline, 0, 0))
+    with pytest.raises(RefusedByState) as refused:
+        manage.delete(repository, second.id, T0)
+    assert refused.value.detail["reasons"] == ["only_base"]
+
+
+def test_a_table_file_that_the_repository_changes_fails_the_backup(months, monkeypatch):
+    storage, repository = in_memory(months)
+    newest, write = repository.find("latest").id, memory._Upload.write
+    for key in [key for key in storage.objects if key.startswith("tables/")]:
+        del storage.objects[key]
+    monkeypatch.setattr(
+        memory._Upload, "write", lambda self, data: write(self, data[:20] + bytes([data[20] ^ 1]) + data[21:])
+    )
+    with pytest.raises(Corrupt):
+        create.create(repository, months.same_rows(newest), T0)
+    assert repository.backups()[0].id == newest and not repository.backend.list("tables")
+
+
+def test_a_shared_table_file_that_is_marked_during_a_backup_gets_a_copy(months, monkeypatch):
+    _, repository = in_memory(months)
+    newest, copy_tables = repository.find("latest"), create._Work.copy_tables
+
+    def then_mark(work):
+        copy_tables(work)
+        mark(repository, [f"tables/{name}" for name in newest.tables], T0)
+
+    monkeypatch.setattr(create._Work, "copy_tables", then_mark)
+    taken = create.create(repository, months.same_rows(newest.id), T0).manifest.snapshot_id
+    repository.backend.remove_all(f"tables/{name}" for name in newest.tables)
+    assert repository.find(taken).is_complete

@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 from neumann import Repository
+from neumann.backup import verify
 from tests.backup.months import Months
 from tests.recovery.world import segment_files
 
@@ -113,4 +114,13 @@ def test_the_name_of_the_repository_does_not_decide_what_is_a_known_loss(months,
     flip(segment_files(f"{path}/wal")[0])
     assert not Repository(path).verify().ok
     later = Repository(path).verify()
+    assert later.ok and later.known_losses
+
+
+def test_a_check_of_the_recent_log_keeps_the_older_known_losses(months):
+    FAULTS["corrupt entry"](months)
+    assert not Repository(months.path).verify().ok
+    months.pass_days(3)
+    verify.verify(months.repository(), verify.FULL._replace(cluster=False, since_ns=months.cluster.wall_ns))
+    later = Repository(months.path).verify()
     assert later.ok and later.known_losses

@@ -471,3 +471,38 @@ async def test_an_uncommitted_write_is_not_uploaded(it):
             host.crash(loses_power=False)
     await it.world.write()
     assert storage.objects == before
+
+
+@simulated
+async def test_a_shutdown_waits_for_the_backup_that_repairs_the_repository(it):
+    storage = await it.start(retain_entries=0)
+    await it.segments(8)
+    await it.call("snapshot")
+    await it.segments(1)
+    await it.call("snapshot")
+    await asyncio.sleep(5)
+    backups = it.keys("manifest")
+    del storage.objects[it.keys(".wal")[-8]]
+    assert "restore" in await it.steps() and it.keys("manifest") == backups
+    await it.world.hosts[0].stop()
+    assert it.is_uploaded()
+
+
+@simulated
+async def test_a_restored_cluster_does_not_start_an_archive_on_an_empty_mount_point(it):
+    storage = await it.start(FILE_SYSTEM)
+    await it.segments(1)
+    [host], disk = it.world.hosts, SimDisk()
+    await host.stop()
+    it.world.restore(disk, host.config)
+    host.disk, storage.objects = disk, {}
+    await host.boot()
+    await asyncio.sleep(20)
+    assert not storage.objects and "--init" in (await it.ask()).remedy
+
+
+def test_a_symbolic_link_into_the_data_directory_is_inside_it(tmp_path):
+    (tmp_path / "data/backups").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(tmp_path / "data/backups")
+    assert watch._is_inside(f"{tmp_path}/link", f"{tmp_path}/data")
+    assert not watch._is_inside(f"{tmp_path}/data-backups", f"{tmp_path}/data")
