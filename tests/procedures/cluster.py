@@ -140,6 +140,17 @@ class Member:
         assert not self.is_running(), f"{self.id} runs already"
         self.process = Process(self.id, [*launcher, "--config", self.config, *flags], self.log)
 
+    def wait_live(self) -> None:
+        """Wait until it responds, whether it serves or not."""
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        while True:
+            try:
+                self.request("GET", "/health/live")
+                return
+            except OSError:
+                assert self.is_running() and time.monotonic() < deadline, f"{self.id} does not respond"
+                time.sleep(0.02)
+
     def is_running(self) -> bool:
         return self.process is not None and self.process.exit_code() is None
 

@@ -15,8 +15,10 @@ def test_old_members_that_start_beside_a_restored_node_do_not_serve(cluster: Clu
     cluster.stop()
     restored = cluster["n1"].admin("wal-replay", "--wal-dir", archive, "--until", "latest", "--yes")
     assert restored.code == 0, restored
-    for node_id in ("n2", "n3", "n1"):
+    for node_id in ("n2", "n1", "n3"):
         cluster[node_id].start("--bootstrap")
+        # Until node 1 responds, the other two can't know of the restore, and rightly serve as a quorum.
+        cluster[node_id].wait_live()
     serving: set[str] = set()
     rounds_left = 2
     deadline = time.monotonic() + 40

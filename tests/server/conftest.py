@@ -94,6 +94,9 @@ async def serving(node_config: Config) -> AsyncIterator[Web]:
             async with asyncio.timeout(10):
                 while (await client.ask("GET", "/health")).status != 200:
                     await asyncio.sleep(0.01)
+                # A new leader is healthy before it has applied an entry of its term, which `admin.*` needs.
+                while node.replica.raft.role == "leader" and not node.replica.leads:
+                    await asyncio.sleep(0.01)
             yield client
     finally:
         await server.close()
