@@ -121,22 +121,20 @@ class EmbeddedStore(Store):
         node, raw = self._own_node(), command.encode(plain)
         replica = node.host.replica
         if replica is not None and replica.raft.role == "leader":
-            future: asyncio.Future[tuple[int, int]] = asyncio.Future(loop=self._loop)
-            self._writes.submit(replica, raw, future)
             try:
-                return index_of(*await future)
+                return index_of(*await self._writes.write(replica, raw))
             except NotLeader:  # nothing was written, and the ordinary path waits for the next term
                 pass
         return index_of(*await node.write(raw, self._timeout_s))
 
-    def _submit(self, raw: bytes, response: Response) -> None:
+    def _submit(self, raw: bytes, is_alone: bool, response: Response) -> None:
         """For neumann.sync, on the store's loop: a write without a task. The response is NotLeader, and
         nothing is written, if the ordinary path must do it."""
         replica = self._node.host.replica if self._node is not None else None
         if replica is None or self._starting_watches:
             response.set_exception(NotLeader("this write needs a task"))
         else:
-            self._writes.submit(replica, raw, response)
+            self._writes.submit(replica, raw, response, is_alone)
 
     async def _commit_urgently(self, plain: command.Command) -> int:
         node, raw = self._own_node(), command.encode(plain)

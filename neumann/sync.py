@@ -123,8 +123,9 @@ class Store(LocksAndWatches):
         thread = self._running_thread()
         if self._in_process is not None and not if_absent and if_revision is None and expires_in is None:
             raw = command.encode(command.put(table, key, command.pack_value(value)))
+            is_alone = not thread.calls
             try:
-                return index_of(*thread.call(self._in_process._submit, raw))
+                return index_of(*thread.call(self._in_process._submit, raw, is_alone))
             except NotLeader:  # nothing was written
                 pass
         return thread.run(

@@ -199,9 +199,17 @@ class IoThread(Protocol):
         """Run `work`, then call `done` on the loop."""
         ...
 
-    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
-        """Like `submit`, for work that may cost less than two switches of threads. It may run on the loop,
-        and with `eager`, `done` is then called before this returns."""
+    @property
+    def can_run_inline(self) -> bool:
+        """Whether no work is queued, and short work has lately been fast enough to block the loop for."""
+        ...
+
+    def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
+        """Run short work in the caller's thread. Only while `can_run_inline`."""
+        ...
+
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        """Like `submit`, for work that may cost less than two switches of threads. It may run inline."""
         ...
 
     def run(self, work: Callable[[], Any]) -> Awaitable[Any]:

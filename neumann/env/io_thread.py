@@ -39,26 +39,27 @@ class RealIoThread:
             self._is_started = True
             self._thread.start()
 
-    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
-        def timed() -> Any:
-            started_s = time.perf_counter()
-            try:
-                return work()
-            finally:
-                self._average_s += (time.perf_counter() - started_s - self._average_s) / _SMOOTHING
+    @property
+    def can_run_inline(self) -> bool:
+        return self._average_s < _FAST_S and self._finished == self._submitted
 
-        if self._average_s >= _FAST_S or self._finished != self._submitted:
-            self.submit(timed, done)
+    def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
+        started_s = time.perf_counter()
+        try:
+            return work(*arguments)
+        finally:
+            self._average_s += (time.perf_counter() - started_s - self._average_s) / _SMOOTHING
+
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        if not self.can_run_inline:
+            self.submit(lambda: self.run_inline(work), done)  # timed there too, to notice a recovery
             return
         result, error = None, None
         try:
-            result = timed()
+            result = self.run_inline(work)
         except Exception as caught:
             error = caught
-        if eager:
-            done(result, error)
-        else:
-            self._loop.call_soon(done, result, error)
+        self._loop.call_soon(done, result, error)
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future: asyncio.Future[Any] = self._loop.create_future()

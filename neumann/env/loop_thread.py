@@ -35,7 +35,9 @@ class LoopThread:
                 remedy="gevent.monkey.patch_all(thread=False), or another kind of worker",
             )
         self._loop = new_event_loop()
-        self._waiting: set[Reply[Any]] = set()
+        self._runs: set[Reply[Any]] = set()
+        self.calls: set[Reply[Any]] = set()
+        """The replies that threads wait for in `call`; read only."""
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
         self._thread.start()
 
@@ -47,24 +49,26 @@ class LoopThread:
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run the coroutine and return its result. If the waiting thread is interrupted, it is cancelled."""
         reply = _TaskReply(work)
-        self._wait(reply, reply.start, self._loop)
+        self._wait(self._runs, reply, reply.start, self._loop)
         return reply.result()
 
     def call(self, start: Callable[..., None], *arguments: object) -> Any:
         """Call `start(*arguments, reply)` on the loop, and return the result that the reply gets. This is
         cheaper than a coroutine, and can't be cancelled. `start` must not raise."""
         reply: Reply[Any] = Reply()
-        self._wait(reply, start, *arguments, reply)
+        self._wait(self.calls, reply, start, *arguments, reply)
         return reply.result()
 
-    def _wait(self, reply: Reply[Any], start: Callable[..., None], *arguments: object) -> None:
+    def _wait(
+        self, waiting: set[Reply[Any]], reply: Reply[Any], start: Callable[..., None], *arguments: object
+    ) -> None:
         if threading.get_ident() == self._thread.ident:  # it would wait for itself
             reply.abandon()
             raise BadInput(
                 "the sync store can't be called from its own thread",
                 remedy="call it from another thread, not from a log handler or a finalizer",
             )
-        self._waiting.add(reply)
+        waiting.add(reply)
         try:
             self._loop.call_soon_threadsafe(start, *arguments)
             reply.wait()
@@ -75,7 +79,7 @@ class LoopThread:
             reply.abandon()
             raise _closed() from None
         finally:
-            self._waiting.discard(reply)
+            waiting.discard(reply)
 
     def close(self) -> None:
         """End the loop and its thread. Calls that other threads still wait for fail."""
@@ -83,7 +87,7 @@ class LoopThread:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        for reply in self._waiting.copy():
+        for reply in self._runs | self.calls:
             if not reply.done():
                 reply.abandon()
                 reply.set_exception(_closed())

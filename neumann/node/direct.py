@@ -6,7 +6,7 @@ Each returns to the ordinary path of `Node` whenever it does not apply.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Protocol
 
 from neumann.errors import NeumannError, OutcomeUnknown
@@ -16,8 +16,8 @@ from neumann.store.store import COLD
 from neumann.store.table_reader import PeekResult
 
 _WRITES_PER_YIELD = 8
-"""A lone write may complete without suspending. Every eighth one is queued, so that a writer in a loop does
-not starve other tasks, and concurrent writers find each other."""
+"""A lone write may complete without suspending. Every eighth one yields afterwards, so that a writer in a
+loop does not starve other tasks, and concurrent writers find each other."""
 
 
 def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> PeekResult:
@@ -61,13 +61,28 @@ class DirectWrites:
         self._is_alone = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def submit(self, replica: Replica, raw: bytes, future: Response) -> None:
-        """Submit a command on the leader. The future gets (index, outcome), maybe before this returns."""
+    def write(self, replica: Replica, raw: bytes) -> Awaitable[tuple[int, int]]:
+        """Submit a task's command on the leader. Await the result for (index, outcome)."""
+        future: asyncio.Future[tuple[int, int]] = asyncio.Future(loop=self._loop)
+        self.submit(replica, raw, future, self._is_alone)
+        if self._last_id % _WRITES_PER_YIELD or not future.done():
+            return future
+        return self._after_one_turn(future)
+
+    async def _after_one_turn(self, future: asyncio.Future[tuple[int, int]]) -> tuple[int, int]:
+        last_id, self._is_alone = self._last_id, False  # writes that arrive now queue, and share a sync
+        await asyncio.sleep(0)
+        self._is_alone = self._last_id == last_id
+        return future.result()
+
+    def submit(self, replica: Replica, raw: bytes, future: Response, is_alone: bool) -> None:
+        """Submit a command on the leader. The future gets (index, outcome). With `is_alone`, no other write
+        is expected that could share the sync, and the future may be done when this returns."""
         self._last_id = call_id = self._last_id + 1
         self.pending[call_id] = future, self._loop.time() + self._timeout_s
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout_s, self._expire)
-        if self._is_alone and call_id % _WRITES_PER_YIELD:
+        if is_alone:
             replica.write_now(self, call_id, raw)
         else:
             replica.proposer.submit(self, (call_id,), (raw,))

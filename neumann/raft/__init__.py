@@ -35,6 +35,7 @@ Rules for the embedder:
 * A leader may `propose` while its `transferring` is empty. A new leader proposes the NOOP of its term first;
   nothing of an earlier term is committed before it. While `configuration_pending` is true, propose no
   CONFIGURATION frame. A frame, once created, is never taken back: if its write fails, call `step_down` (R15).
+* While `commits_alone`, a leader may instead make a data frame durable first, and then call `commit_alone`.
 * With `config.holds_back`, call `send_held` a few milliseconds after `holds_frames` became true.
 * A failed sync is final: stop calling the core (R9). So is a `diverged` that is set: from then on the core
   does nothing.

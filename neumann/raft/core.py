@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from neumann.format.frame import Frame
+from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import NO_CANDIDATE, Candidate, Configuration, Incarnation, LogPoint
 from neumann.format.message import (
     Append,
@@ -144,6 +144,16 @@ class Raft:
         return self._leadership is not None and self._leadership.own_term_committed
 
     @property
+    def commits_alone(self) -> bool:
+        """Whether this node leads without other members, and its whole log is committed and reported."""
+        state = self._state
+        return (
+            self._leadership is not None
+            and not state.memberships.others
+            and self._leadership.first_index <= self._reported_commit_index == state.log.last.index
+        )
+
+    @property
     def is_voter(self) -> bool:
         """Whether the configuration in force counts the vote of this node."""
         return self._state.is_voter
@@ -198,6 +208,17 @@ class Raft:
         """Append a frame that continues the log. Only for a leader that is not handing over."""
         assert self._leadership is not None, "only a leader proposes"
         self._leadership.propose(frame)
+
+    def commit_alone(self, header: FrameHeader) -> None:
+        """Append a data frame that is durable already, and commit it. Only while `commits_alone`.
+
+        The state is that after `propose` and `persisted`, but no Ready reports the frame or its commit."""
+        state = self._state
+        assert header.kind is Kind.DATA and header.term == state.term
+        assert state.durable_index == state.commit_index == header.first_index - 1
+        state.log.append(header)
+        index = state.outbox.stored_index = state.durable_index = header.last_index
+        self._reported_commit_index = state.commit_index = index
 
     def send_held(self) -> None:
         """Send the frames that were held back."""

@@ -106,6 +106,19 @@ class Applier:
             else:
                 self._run()
 
+    def apply_now(self, frame: Frame) -> None:
+        """`appended` and `committed` for one frame, which skips the queue unless earlier ones still wait."""
+        first_index, last_index = frame.header[:2]
+        if self._busy or first_index != self._state.applied.index + 1:
+            self._keep(frame)
+            self.committed(last_index, soon=False)
+            return
+        self._commit_index = last_index
+        started_ns = self._clock.monotonic_ns()
+        touched: dict[Sink, None] = {}
+        if self._apply(frame, touched):
+            self._applied(touched, started_ns)
+
     def wake(self) -> None:
         """Continue: the store has flushed a memtable."""
         self._run()
@@ -144,10 +157,13 @@ class Applier:
                 break
             budget -= frame.header.last_index - frame.header.first_index + 1
         if state.applied.index > applied_before:
-            self._metrics.apply_seconds.observe_ns(self._clock.monotonic_ns() - started_ns)
-            for sink in touched:
-                sink.flush()
-            self._context.applied(state.applied.index)
+            self._applied(touched, started_ns)
+
+    def _applied(self, touched: dict[Sink, None], started_ns: int) -> None:
+        self._metrics.apply_seconds.observe_ns(self._clock.monotonic_ns() - started_ns)
+        for sink in touched:
+            sink.flush()
+        self._context.applied(self._state.applied.index)
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -217,23 +233,26 @@ class Applier:
         touched: dict[Sink, None],
     ) -> None:
         header = frame.header
-        self._forget(frame)
+        index, last_index, term = header[:3]
+        if self._tail:
+            self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
         memtable = self._store.active
         written = memtable.rows if rows or memtable.is_read else None
         result = apply_data(self._state, header, commands, written, rows.get)
-        memtable.note(frame, result.skipped, is_written=written is not None)
-        self.visible_index = header.last_index
-        self.changes.add(frame, result.skipped)
-        self.ages.note(header.last_index, self._clock.elapsed_ns())
-        entries = header.last_index - header.first_index + 1
+        skipped = result.skipped
+        memtable.note(frame, skipped, is_written=written is not None)
+        self.visible_index = last_index
+        self.changes.add(frame, skipped)
+        self.ages.note(last_index, self._clock.elapsed_ns())
+        entries = last_index - index + 1
         self.unsealed_entries += entries
         self.bytes_since_snapshot += header.body_bytes
         self.rows_since_snapshot += entries
-        waiting = self._proposer.answered(header.first_index)
-        if waiting is None or waiting.term != header.term:
+        waiting = self._proposer.answered(index)
+        if waiting is None or waiting.term != term:
             return
-        index, outcomes, position = header.first_index, result.outcomes, 0
+        outcomes, position = result.outcomes, 0
         for sink, ids in waiting.slices:
             count = len(ids)
             own_outcomes = outcomes and outcomes[position : position + count]

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from neumann.errors import DiskFull
+from neumann.format.frame import ARRAY_HEADER_BYTES, HEADER_BYTES, Frame
 from neumann.format.ids import Candidate
 from neumann.format.message import Message
 from neumann.format.node_files import SyncMark, Vote
@@ -21,6 +22,7 @@ from neumann.wal import Synced, TwoSlotFile, WriteBatch
 MARK_INTERVAL_S = 0.02
 _DISK_FULL_RETRY_S = 1.0
 _SHORT_BYTES = 4096
+_FRAME_OVERHEAD_BYTES = HEADER_BYTES + ARRAY_HEADER_BYTES
 _Addressed = tuple[str, Message]
 _Callback = Callable[[BaseException | None], None]
 
@@ -47,8 +49,6 @@ class Durability:
         vote_file: TwoSlotFile[Vote],
     ) -> None:
         self.vote = vote
-        self.is_eager = False
-        """Whether a batch may complete inside `write`. Most callers of `pump` don't expect that."""
         self._context = context
         self._peers = peers
         self._sync_mark = sync_mark
@@ -101,6 +101,21 @@ class Durability:
         else:
             self._write_batch(batch, vote, after, truncations)
 
+    def can_write_now(self, command_bytes: int) -> bool:
+        """Whether the frame of one such command can be written and synced without leaving the loop."""
+        return (
+            self._is_portless
+            and not (self._writing or self._stopped)
+            and self._io_thread.can_run_inline
+            and command_bytes <= _SHORT_BYTES
+            and self._wal.has_reserved(command_bytes + _FRAME_OVERHEAD_BYTES)
+        )
+
+    def write_now(self, frame: Frame) -> None:
+        """Append a frame to the log and sync it. Only while `can_write_now`. StorageFailed is final."""
+        began_ns = self._clock.monotonic_ns()
+        self._synced(self._io_thread.run_inline(self._wal.append_now, frame), began_ns)
+
     @property
     def batch(self) -> int | None:
         """A number that identifies the batch being written, or None."""
@@ -144,9 +159,7 @@ class Durability:
             if error is not None:
                 self._context.fail(error)
             elif not self._stopped:
-                self._context.metrics.fsync_seconds.observe_ns(self._clock.monotonic_ns() - self._began_ns)
-                if synced is not None:
-                    self._sync_mark.synced(synced.segment_first, synced.offset, *synced.point)
+                self._synced(synced, self._began_ns)
                 # Before the core is told: it may answer again at once, and answers must keep their order.
                 if after:
                     self._release(after)
@@ -156,9 +169,14 @@ class Durability:
                     asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
         if self._is_portless and vote is None and batch is not None and batch.is_small_append(_SHORT_BYTES):
-            self._io_thread.submit_short(work, done, eager=self.is_eager)
+            self._io_thread.submit_short(work, done)
         else:
             self._io_thread.submit(work, done)
+
+    def _synced(self, synced: Synced | None, began_ns: int) -> None:
+        self._context.metrics.fsync_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
+        if synced is not None:
+            self._sync_mark.synced(synced.segment_first, synced.offset, *synced.point)
 
     def _retry_batch(self) -> None:
         """Create the segment after a seal, for which the disk had no space.

@@ -84,14 +84,24 @@ class Proposer:
         if not self._flush_scheduled:
             self._schedule()
 
-    def submit_now(self, sink: Sink, call_id: int, command: bytes) -> None:
-        """Like `submit`, but if nothing is queued, frame the command now instead of waiting for others."""
-        if self._flush_scheduled or self._unanswered_bytes:
-            self.submit(sink, (call_id,), (command,))
-            return
-        self._unanswered_bytes = _cost((command,))
-        self._queue.append((sink, (call_id,), (command,)))
-        self._flush()
+    def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:
+        """Create the frame of one command, which the caller must write and commit. None if the command has
+        to queue, or will be refused: `submit` does both."""
+        context = self._context
+        if self._unanswered_bytes or self._flush_scheduled or self._ended is not None:
+            return None
+        if context.has_stalled or context.write_gate() or context.store.backlog >= BACKLOG_HOLDS_PROPOSALS:
+            return None
+        try:
+            command = command_format.check(raw, self._own)
+        except NeumannError:
+            return None
+        frame = self._frame(Kind.DATA, [raw])
+        header, now_ns = frame.header, self._clock.monotonic_ns()
+        self._unanswered_bytes = cost = len(raw) + _COMMAND_BYTES
+        slices: list[_Slice] = [(sink, (call_id,))]
+        self.pending[header.first_index] = PendingFrame(header.term, slices, [command], cost, now_ns)
+        return frame
 
     def submit_first(self, command: bytes) -> asyncio.Future[tuple[int, int]]:
         """Queue one small command ahead of the others, without back pressure. The future returns (index,

@@ -1,17 +1,16 @@
 """One replica: a running node with a vote. It joins the parts and passes events between them.
 
-Every write goes through `Replica._carry_out`, which keeps the order of durability:
+Writes go through `Replica._carry_out`, which keeps the order of durability:
 
     1. Stage what the core returned, in order: vote, truncation, frames.
     2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
     3. Make it durable in one I/O thread: the vote in both slots, then the log, with one fdatasync for all
-    that
-       queued.
+       that queued.
     4. Only then send the answers that promise durability, in order, and tell the core.
     5. Apply committed frames and answer clients.
 
-Steps 3 and 4 are in durability.py. A failed write is final (R9): `fail` ends the replica, and it acknowledges
-nothing after that.
+Steps 3 and 4 are in durability.py. `Replica.write_now` does the same for one command when there are no other
+members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
 """
 
 from __future__ import annotations
@@ -171,13 +170,23 @@ class Replica(Context):
             self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
 
     def write_now(self, sink: Sink, call_id: int, command: bytes) -> None:
-        """Submit the command of a lone writer. A sole voter with a fast disk responds before this returns,
-        which saves two turns of the event loop."""
-        self.durability.is_eager = True
+        """Submit the command of a lone writer. An idle node with no other member and a fast disk syncs,
+        commits and applies it before this returns, because there is nothing to do in parallel."""
+        frame = None
+        if self.raft.commits_alone and self.durability.can_write_now(len(command)):
+            frame = self.proposer.frame_now(sink, call_id, command)
+        if frame is None:
+            self.proposer.submit(sink, (call_id,), (command,))
+            return
         try:
-            self.proposer.submit_now(sink, call_id, command)
-        finally:
-            self.durability.is_eager = False
+            self.durability.write_now(frame)
+            self.raft.commit_alone(frame.header)
+            self.applier.apply_now(frame)
+        except StorageFailed as error:
+            self.fail(error)  # this responds to the writer
+        except BaseException as error:  # also KeyboardInterrupt: the log may be ahead of the core now
+            self.fail(error)
+            raise
 
     def _send_held(self) -> None:
         self._held_timer = None

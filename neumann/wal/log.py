@@ -1,7 +1,8 @@
 """The log of one node: stage on the event loop, write in the I/O thread, read from anywhere.
 
 Invariants:
-  - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one I/O thread.
+  - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one I/O thread,
+    and `append_now` while that thread is idle.
   - The columns in memory describe what was staged; `synced` is how far that is durable.
   - A frame after a seal goes to a new segment, which is created in the same batch as the seal.
   - The tail cache holds all frames that are not yet durable, so whatever was staged can be read immediately.
@@ -124,6 +125,22 @@ class Log:
             return None
         lower_to, self._lower_to = self._lower_to, None
         return WriteBatch(self._writer, self._take(), lower_to)
+
+    def has_reserved(self, size_bytes: int) -> bool:
+        """Whether nothing is staged, and so many more bytes need no allocation. Only while no batch runs."""
+        return not (self._chunks or self._operations) and self._writer.has_reserved(size_bytes)
+
+    def append_now(self, frame: Frame) -> Synced:
+        """Append a data frame and sync it, in this thread. Only if `has_reserved` for it. StorageFailed."""
+        header, data = frame
+        self._segments[-1].append(header)
+        self.last = point = header.end
+        cache = self._cache
+        cache.add(header.last_index, data)
+        synced = self._writer.append_reserved(data, point)
+        if cache.is_full:
+            cache.evict(header.last_index)
+        return synced
 
     def retry_batch(self) -> WriteBatch | None:
         """A batch with nothing new, if the next segment is still waiting for free space; else None."""

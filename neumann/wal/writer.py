@@ -8,8 +8,7 @@ Rules:
     are durable before it gets a frame.
   - A failed write or sync is final: every later batch fails immediately (R9).
   - Disk space is reserved before frames are written into it. If there is none (DiskFull), nothing is lost:
-  the
-    queued operations stay queued, and the same batch or a later one may be run again. A seal counts as
+    the queued operations stay queued, and the same batch or a later one may be run again. A seal counts as
     written even if the next segment can't be created yet.
 """
 
@@ -23,6 +22,7 @@ from typing import NamedTuple
 from neumann.env.files import is_full
 from neumann.env.interfaces import Disk, File
 from neumann.errors import DiskFull, StorageFailed
+from neumann.format.fields import make
 from neumann.format.ids import LogPoint
 from neumann.wal.find import LogFiles, list_segments
 
@@ -77,13 +77,13 @@ Operation = Append | Seal | Create | Truncate
 
 
 class Writer:
-    """The one writer of a log, for its I/O thread only. Any thread may read these, which change when a batch
+    """The one writer of a log, for one thread at a time. Any thread may read these, which change when a batch
     runs:
 
     place            the durable end of the log
     truncations      how many truncations are done
-    reserved_bytes       the size of the open segment's file
-    waits_for_space   the next segment could not be created; running a batch, even an empty one, tries again
+    reserved_bytes   the size of the open segment's file
+    waits_for_space  the next segment could not be created; running a batch, even an empty one, tries again
 
     A segment begins small, and doubles whenever it is full. So a small store is small.
     At most `segment_bytes` are reserved at a time.
@@ -120,10 +120,25 @@ class Writer:
         try:
             self._drain()
         except OSError as error:
-            self._failed = f"writing the log in {self._directory} failed: {error}"
-            raise StorageFailed(self._failed, remedy="check the disk, then restart the node") from error
+            raise self._failure(error) from error
         finally:
             self.waits_for_space = bool(self._queue)
+        return self.place
+
+    def has_reserved(self, size_bytes: int) -> bool:
+        """Whether nothing is queued, and so many more bytes fit into the reserved space."""
+        return not (self._queue or self._failed) and self.place.offset + size_bytes <= self.reserved_bytes
+
+    def append_reserved(self, data: bytes, point: LogPoint) -> Synced:
+        """Write and sync the frame that ends at `point`. Only if `has_reserved` for it. StorageFailed."""
+        file, (segment_first, offset, _) = self._file, self.place
+        assert file is not None
+        try:
+            file.pwrite(data, offset)
+            file.sync()
+        except OSError as error:
+            raise self._failure(error) from error
+        self._reached = self.place = make(Synced, (segment_first, offset + len(data), point))
         return self.place
 
     def close(self) -> None:
@@ -131,6 +146,10 @@ class Writer:
         if self._file is not None:
             self._file.close()
             self._file = None
+
+    def _failure(self, error: OSError) -> StorageFailed:
+        self._failed = f"writing the log in {self._directory} failed: {error}"
+        return StorageFailed(self._failed, remedy="check the disk, then restart the node")
 
     def _drain(self) -> None:
         queue = self._queue

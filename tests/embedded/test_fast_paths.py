@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +17,9 @@ import neumann.sync
 from neumann import Put
 from neumann.env import io_thread
 from neumann.env.loop_thread import LoopThread
-from neumann.errors import NeumannError, OutcomeUnknown
+from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Paused, TooLarge
 from neumann.node.direct import read_now
+from neumann.raft import Raft, invariants
 from neumann.replica import applier
 from neumann.store.store import COLD
 
@@ -152,19 +154,83 @@ async def test_concurrent_writers_share_syncs_after_a_lone_one(tmp_path, fast_di
             assert 1 <= len(fast_disk) <= syncs_max
 
 
-async def test_a_lone_write_is_not_acknowledged_if_its_sync_fails(tmp_path, monkeypatch, fast_disk):
-    def failing(fd):
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
+@pytest.mark.parametrize(("call", "possible"), [("pwrite", {29}), ("fdatasync", {29, "unknown"})])
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [(OSError(errno.EIO, "I/O error"), OutcomeUnknown), (KeyboardInterrupt, KeyboardInterrupt)],
+)
+async def test_a_lone_write_that_fails_stops_the_node(
+    tmp_path, monkeypatch, fast_disk, call, possible, error, raised
+):
+    usual = getattr(os, call)
+
+    def failing(*arguments):
+        if threading.current_thread() is threading.main_thread():
+            raise error
+        return usual(*arguments)
 
     async with neumann.open(tmp_path) as db:
         await _write_alone(db)
+        replica = db.node.replica
         with monkeypatch.context() as patch:
-            patch.setattr("neumann.wal.writer.Writer._drain", failing)
-            with pytest.raises(OutcomeUnknown):
-                await db.put("t", "k", "lost")
-        assert read_now(db.node.host.replica, "t\0k") is COLD
+            patch.setattr(os, call, failing)
+            with pytest.raises(raised):
+                await db.put("t", "k", "unknown")
+        assert replica.has_ended and read_now(replica, "t\0k") is COLD
+        with pytest.raises(NeumannError):
+            await db.put("t", "k", "refused")
     async with neumann.open(tmp_path) as db:
-        assert (await db.get("t", "k")).value == 29
+        assert (await db.get("t", "k")).value in possible
+
+
+async def test_a_lone_write_is_refused_like_any_other(tmp_path, fast_disk):
+    async with neumann.open(tmp_path, value_bytes_max=100) as db:
+        await _write_alone(db)
+        index = await db.index()
+        for key, value, error in [("", 1, BadInput), ("k", "x" * 200, TooLarge)]:
+            with pytest.raises(error):
+                await db.put("t", key, value)
+            assert await db.put("t", "k", 1) == (index := index + 1)
+        await db.node.admin.run("pause")
+        with pytest.raises(Paused):
+            await db.put("t", "k", 2)
+
+
+async def test_lone_writes_agree_with_a_model_across_segments_snapshots_and_restarts(
+    tmp_path, monkeypatch, fast_disk
+):
+    chance, model, lone = random.Random(0), {}, []
+    commit_alone = Raft.commit_alone
+    monkeypatch.setattr(Raft, "commit_alone", lambda *arguments: lone.append(commit_alone(*arguments)))
+    for _ in range(2):
+        async with neumann.open(tmp_path, interval_entries=150, segment_bytes_max="64 KiB") as db:
+            assert {row.key: (row.value, row.revision) async for row in db.scan("t")} == model
+            for _ in range(400):
+                key, value = str(chance.randrange(200)), "x" * chance.choice([1, 100, 3000, 5000])
+                match chance.randrange(4):
+                    case 0:
+                        await db.delete("t", key)
+                        model.pop(key, None)
+                    case 1 if key in model:  # the condition may need a row of a table file
+                        with pytest.raises(ConditionFailed):
+                            await db.put("t", key, value, if_absent=True)
+                    case _:
+                        model[key] = value, await db.put("t", key, value)
+                row = await db.get("t", key)
+                assert (row and (row.value, row.revision)) == model.get(key)
+                invariants.check(db.node.replica.raft)
+    assert len(lone) > 200
+
+
+def test_threads_share_syncs(tmp_path, monkeypatch, fast_disk):
+    observed = os.fdatasync
+    monkeypatch.setattr(os, "fdatasync", lambda fd: time.sleep(0.001) or observed(fd))  # also on tmpfs
+    with neumann.sync.open(tmp_path) as db, ThreadPoolExecutor(16) as pool:
+        for number in range(30):
+            db.put("t", "k", number)
+        fast_disk.clear()
+        revisions = set(pool.map(lambda number: db.put("t", str(number), number), range(400)))
+        assert len(revisions) == 400 and len(fast_disk) < 300
 
 
 def test_closing_the_sync_store_ends_every_write(tmp_path, fast_disk):

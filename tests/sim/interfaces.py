@@ -100,7 +100,7 @@ class SimEntropy:
 
 
 class SimIoThread:
-    """See env.interfaces.Lane. Each piece of work runs at the end of its delay, one after the other."""
+    """See env.interfaces.IoThread. Each piece of work runs at the end of its delay, one after the other."""
 
     def __init__(self, process: Process, pace: Pace, random: Random) -> None:
         self._process = process
@@ -116,7 +116,12 @@ class SimIoThread:
         if len(self._queue) == 1:
             self._begin()
 
-    def submit_short(self, work: Callable[[], Any], done: DoneCallback, *, eager: bool) -> None:
+    can_run_inline = False  # all work takes simulated time
+
+    def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
+        raise AssertionError("inline work although can_run_inline is False")
+
+    def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
         self.submit(work, done)
 
     async def run(self, work: Callable[[], Any]) -> Any:
