@@ -37,8 +37,7 @@ class Facts(NamedTuple):
     mark_index              the index of the sync mark
     manifest_index          the index of the store's newest manifest
     mark_found              the log has exactly the mark's frame end, at the mark's position in the files; or
-    it
-                            begins there, because the segment that the mark names was dropped
+                            it begins there, because the segment that the mark names was dropped
     mark_segment_lost       the log ends with a seal at the mark's point, and the next segment, which the mark
                             names, is missing or empty
     manifest_found          the log has exactly the manifest's frame end
