@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
+from neumann.env.identity import process_id
 from neumann.errors import InUse, NotLeader, Unavailable
 from neumann.format import command
 from neumann.format.status import Status
@@ -42,6 +43,7 @@ class EmbeddedStore(Store):
         self._key_file = config.backup.encryption_key_file
         self._node: Node | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = 0
         self._writes: DirectWrites
         self._direct_reads = 0
 
@@ -53,6 +55,7 @@ class EmbeddedStore(Store):
             self._own_node()
             return self
         self._loop, self._writes = asyncio.get_running_loop(), DirectWrites(self._timeout_s)
+        self._process = process_id()
         try:
             self._node = await Node.start(self._config, real_env(), bootstrap=True)
         except InUse as error:
@@ -86,12 +89,13 @@ class EmbeddedStore(Store):
         return self._node
 
     def _own_node(self) -> Node:
-        if self._node is not None and asyncio.get_running_loop() is not self._loop:
+        node = self.node
+        if asyncio.get_running_loop() is not self._loop or process_id() != self._process:
             raise Unavailable(
                 "this store was opened in another event loop, or before a fork",
                 remedy="open it where you use it, or pass shared=True",
             )
-        return self.node
+        return node
 
     async def write(self, raw: bytes) -> int:
         """Commit one encoded command (format/command.py); returns its index."""

@@ -30,6 +30,7 @@ from neumann.client.urgent import UrgentContact
 from neumann.client.watch import WATCH_S
 from neumann.config import split_address
 from neumann.env import local
+from neumann.env.identity import process_id
 from neumann.env.tls import Credentials
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
@@ -112,6 +113,10 @@ class Client(Store):
                 if other.is_closed():
                     self._contacts.pop(other, None)
                     self._urgent.pop(ended, None)
+        elif contact.process != process_id():  # in the parent's session, a write would pass for a repetition
+            raise Unavailable(
+                "this event loop used the store before a fork", remedy="create a new event loop in the child"
+            )
         return contact
 
     async def write(self, raw: bytes) -> int:

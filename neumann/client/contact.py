@@ -19,6 +19,7 @@ from neumann.client.link import Link
 from neumann.client.session import Session
 from neumann.config import split_address
 from neumann.env import local
+from neumann.env.identity import process_id
 from neumann.env.tls import Credentials
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import rpc
@@ -53,6 +54,7 @@ class Contact:
 
     def __init__(self, cluster: Cluster, timeout_s: float) -> None:
         self.loop = asyncio.get_running_loop()
+        self.process = process_id()
         self.session: Session | None = None
         self.opening = asyncio.Lock()
         self.responded_s = 0.0
