@@ -376,9 +376,8 @@ class Host:
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
         await end_all(
+            lambda: asyncio.wait(tasks) if tasks else None,
             partial(self._close_replica, hand_over=True),
             lambda: self.protector.close() if self.protector is not None else None,
             self.formation.close,

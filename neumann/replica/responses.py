@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 Version = tuple[bytes | None, int, int]
 """(packed value or None, revision, time_ns): a row as the store holds it."""
-End = Callable[[], Awaitable[None] | None]
+End = Callable[[], Awaitable[object] | None]
 """Ends one thing, at once or when awaited."""
 
 

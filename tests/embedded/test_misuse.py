@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import neumann
@@ -31,3 +33,16 @@ run(db.close())
     run(code, cwd=tmp_path)
     with neumann.sync.open(tmp_path / "data") as db:
         assert [(row.key, row.value) for row in db.scan("t")] == [("parent", "last")]
+
+
+@pytest.mark.parametrize("turns", range(1, 7))
+async def test_a_cancelled_close_releases_the_directory(tmp_path, turns):
+    db = await neumann.open(tmp_path)
+    await db.put("t", "k", 1)
+    closing = asyncio.create_task(db.close())
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    closing.cancel()
+    await asyncio.wait([closing])
+    async with neumann.open(tmp_path) as db:
+        assert (await db.get("t", "k")).value == 1
