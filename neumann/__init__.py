@@ -106,15 +106,15 @@ def open(
 
     Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
     call. `settings` are any other keys of the configuration, such as `tls="require"`."""
-    from neumann.env import local
-    from neumann.shared.options import options_of
-
     if sys.platform == "win32":
         from neumann.errors import NeumannError
 
         raise NeumannError(
             "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
         )
+    from neumann.env import local
+    from neumann.shared.options import options_of
+
     named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
     options = options_of(
         path,

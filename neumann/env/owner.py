@@ -14,7 +14,7 @@ PathLike = str | os.PathLike[str]
 
 def path_text(path: PathLike) -> str:
     """BadInput for anything but a path that is not empty."""
-    text = os.fspath(path) if isinstance(path, os.PathLike) else path
+    text = os.fsdecode(path) if isinstance(path, os.PathLike) else path
     if not isinstance(text, str) or not text:
         raise BadInput(f"invalid path {path!r:.80}")
     return text

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import posixpath
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any, NamedTuple
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 from neumann.backends import location
 from neumann.client import arguments
 from neumann.config import BackupConfig, Config, SecurityConfig, from_names
+from neumann.env.owner import absolute_path, path_text
 from neumann.errors import BadInput, ConfigError, NeumannError
 
 NODE_ID = "embedded"
@@ -41,7 +41,7 @@ def options_of(
     timeout_s: float,
 ) -> Options:
     """Raises ConfigError for an invalid setting, or one that could have no effect."""
-    data_dir = _absolute(_text_of(path))
+    data_dir = absolute_path(path)
     given = {name: _plain(name, value) for name, value in settings.items() if value is not None}
     config = config_of(data_dir, node_id, given)
     reasons = [name for name in _NEED_A_PROCESS if given.get(name)]
@@ -71,21 +71,10 @@ def config_of(data_dir: str, node_id: str, settings: Mapping[str, object]) -> Co
     return replace(config, node=replace(config.node, data_dir=data_dir))
 
 
-def _text_of(path: Any) -> str:
-    text = path.__fspath__() if hasattr(path, "__fspath__") else path
-    if not isinstance(text, str):
-        raise BadInput(f"path must be a string or an os.PathLike, not {path!r}")
-    return text
-
-
-def _absolute(path: str) -> str:
-    return posixpath.abspath(posixpath.expanduser(path))
-
-
 def _plain(name: str, value: Any) -> object:
     """Paths become absolute: the node process may be started later, from another working directory."""
     if hasattr(value, "__fspath__"):
-        value = _text_of(value)
+        value = path_text(value)
     if name == "peers" and isinstance(value, Mapping):
         return [f"{node_id}={address}" for node_id, address in sorted(value.items(), key=str)]
     if not isinstance(value, str) or not value:
@@ -97,7 +86,7 @@ def _plain(name: str, value: Any) -> object:
             raise ConfigError(
                 f"{_WHERE}: {error.message}", remedy=error.remedy, detail={"key": name}
             ) from error
-    return _absolute(value) if name.endswith("_file") else value
+    return absolute_path(value) if name.endswith("_file") else value
 
 
 def _check_effects(config: Config, restore_if_missing: bool) -> None:

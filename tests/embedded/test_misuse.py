@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 import pytest
 
 import neumann
 import neumann.sync
+from neumann.errors import BadInput
 from tests.embedded.test_in_process import run
 
 
@@ -46,3 +48,19 @@ async def test_a_cancelled_close_releases_the_directory(tmp_path, turns):
     await asyncio.wait([closing])
     async with neumann.open(tmp_path) as db:
         assert (await db.get("t", "k")).value == 1
+
+
+def test_an_empty_path_is_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for shared in (False, True):
+        with pytest.raises(BadInput):
+            neumann.sync.open("", shared=shared).tables()
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_path_like_may_hold_bytes(tmp_path):
+    (tmp_path / "data").mkdir()
+    [entry] = os.scandir(bytes(tmp_path))
+    with neumann.sync.open(entry) as db:
+        db.put("t", "k", 1)
+    assert (tmp_path / "data" / "raft").is_dir()
