@@ -185,19 +185,25 @@ class Turns:
     def __init__(self) -> None:
         self._guard = threading.Lock()
         self._mutexes: WeakValueDictionary[str, threading.RLock] = WeakValueDictionary()
-        self._held: set[tuple[int, str]] = set()
+        self._held: dict[int, tuple[str, ...]] = {}
 
     @contextlib.contextmanager
     def turn(self, name: str) -> Iterator[None]:
-        """Hold the mutex of this name. BadInput if this thread holds it already."""
-        holder = threading.get_ident(), name
-        if holder in self._held:
+        """Hold the mutex of this name. BadInput if this thread is in that turn already.
+
+        A nested turn does not wait, because two threads could wait for each other."""
+        thread = threading.get_ident()
+        outer = self._held.get(thread, ())
+        if name in outer:
             raise BadInput(f"the update function of {name} can't update that row itself")
         with self._guard:
             mutex = self._mutexes.setdefault(name, threading.RLock())
-        with mutex:
-            self._held.add(holder)
+        with contextlib.nullcontext() if outer else mutex:
+            self._held[thread] = (*outer, name)
             try:
                 yield
             finally:
-                self._held.discard(holder)
+                if outer:
+                    self._held[thread] = outer
+                else:
+                    del self._held[thread]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 
 import pytest
 
@@ -64,3 +65,25 @@ def test_a_path_like_may_hold_bytes(tmp_path):
     with neumann.sync.open(entry) as db:
         db.put("t", "k", 1)
     assert (tmp_path / "data" / "raft").is_dir()
+
+
+def test_updates_that_nest_in_opposite_orders_do_not_deadlock(tmp_path):
+    both_inside, entered = threading.Barrier(2), set()
+
+    def update(row, other):
+        def function(old):
+            if row not in entered:
+                entered.add(row)
+                both_inside.wait(30)
+                db.update("t", other, lambda old: (old or 0) + 1)
+            return (old or 0) + 1
+
+        db.update("t", row, function)
+
+    with neumann.sync.open(tmp_path) as db:
+        threads = [threading.Thread(target=update, args=rows, daemon=True) for rows in ("ab", "ba")]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(30)
+        assert [row.value for row in db.scan("t")] == [2, 2]
