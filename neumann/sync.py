@@ -9,7 +9,8 @@ Each method is that of neumann.Store without `await`, with the same guarantees a
 background thread does the work. Any number of threads may share one store; their requests are batched.
 Clients and shared stores also work in a forked child, where an in-process store raises an error.
 
-Without `with`, a store stays open until `close` or the end of the program.
+Without `with`, a store stays open until `close` or the end of the program. An in-process store that is no
+longer referenced is also closed before another one opens, so that a notebook's cell can run again.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from __future__ import annotations
 import atexit
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from weakref import WeakSet
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
@@ -72,6 +75,11 @@ class Store(LocksAndWatches):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def __del__(self) -> None:
+        # Closing here could deadlock: the collector may run in one of the store's own threads.
+        if self._thread is not None:
+            _unreferenced.add(self)
 
     def close(self) -> None:
         """Close the store; may be called twice. Every acknowledged write is already on disk."""
@@ -207,14 +215,36 @@ class Store(LocksAndWatches):
             return self._thread
 
     def _open(self) -> LoopThread:
+        _close_unreferenced()
         thread = LoopThread("neumann.sync")
         try:
             thread.run(self._store.__aenter__())
         except BaseException:
             thread.close()
             raise
-        atexit.register(self.close)
+        if self._in_process is None:  # it may serve peers or a port, even without a reference
+            atexit.register(self.close)
+        else:
+            _in_process_stores.add(self)
         return thread
+
+
+_in_process_stores: WeakSet[Store] = WeakSet()
+_unreferenced: set[Store] = set()
+
+
+def _close_unreferenced() -> None:
+    for store in _unreferenced.copy():
+        store.close()
+        if not store._inherited:
+            _unreferenced.discard(store)
+
+
+@atexit.register
+def _close_in_process_stores() -> None:
+    with ExitStack() as closing:
+        for store in {*_in_process_stores, *_unreferenced}:
+            closing.callback(store.close)
 
 
 def open(

@@ -10,7 +10,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.errors import BadInput
+from neumann.errors import BadInput, InUse
 from tests.embedded.test_in_process import run
 
 
@@ -87,3 +87,20 @@ def test_updates_that_nest_in_opposite_orders_do_not_deadlock(tmp_path):
         for thread in threads:
             thread.join(30)
         assert [row.value for row in db.scan("t")] == [2, 2]
+
+
+def test_a_notebook_cell_can_run_again(tmp_path):
+    code = """
+import neumann.sync
+for _ in range(3):
+    db = neumann.sync.open("data")
+    print(db.update("t", "runs", lambda old: (old or 0) + 1))
+"""
+    assert run(code, cwd=tmp_path).stdout.split() == ["1", "2", "3"]
+
+
+def test_a_store_that_is_still_in_use_is_not_closed_for_another(tmp_path):
+    with neumann.sync.open(tmp_path) as db:
+        with pytest.raises(InUse):
+            neumann.sync.open(tmp_path).tables()
+        db.put("t", "k", 1)
