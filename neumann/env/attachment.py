@@ -9,7 +9,7 @@ Control messages are MessagePack arrays. Releases replace each other through the
     to the node process     [ATTACH, identity, rank, may_replace], [DETACH]
     its reply               [ATTACHED, whether the identities match], or [OUTDATED]
     then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
-                            [FAILED, error], [LOG, logger, level, text], [DETACHED]
+                            [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from neumann.errors import NeumannError, RefusedByState, Unavailable
 from neumann.format import rpc
 
 ATTACH, DETACH = "attach", "detach"
-STARTING, WAITING, READY, FAILED = "starting", "waiting", "ready", "failed"
+STARTING, WAITING, READY, FAILED, STOPPED = "starting", "waiting", "ready", "failed", "stopped"
 ATTACHED, OUTDATED, DETACHED, LOG = "attached", "outdated", "detached", "log"
 CLOSE_S = 60.0
 """The longest wait for a node process to stop. Its own limits for the upload and the handover are shorter."""
@@ -56,12 +56,14 @@ class Claim(NamedTuple):
 
     If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
     never change, so old and new workers can't replace each other's process in a loop. `module` runs the node
-    and reads `request` on standard input; without a module the application only attaches."""
+    and reads `request` on standard input; without a module the application only attaches. `uploads`: the node
+    has to stop in order, because it uploads its last writes then."""
 
     identity: str
     rank: tuple[int, int]
     module: str = ""
     request: bytes = b""
+    uploads: bool = False
 
 
 class Attachment:
@@ -80,7 +82,7 @@ class Attachment:
         self._data_dir = data_dir
         self._claim = claim
         self._has_run = not is_first
-        self._is_own = False
+        self._is_own = self._is_upload_due = False
         self._control: socket.socket | None = None
         self._sending = threading.Lock()
         self._leaving = threading.Event()
@@ -97,6 +99,12 @@ class Attachment:
     def silent_s(self) -> float:
         """The time since the node process's last message."""
         return time.monotonic() - self.heard_s
+
+    @property
+    def restarts_for_upload(self) -> bool:
+        """Whether the node process died and is being started again. Wait for that before `detach`."""
+        is_starting = self.state == STARTING and self.failure is None and not self.has_ended
+        return self._is_upload_due and is_starting and self.silent_s < CLOSE_S
 
     def detach(self) -> None:
         """Start to leave. The last application's thread ends only when the node process has stopped."""
@@ -134,6 +142,11 @@ class Attachment:
                     self._leaving.wait(pause_s)
                     pause_s = min(2 * pause_s, _RETRY_S_MAX)
         finally:
+            if self._is_upload_due and self.failure is None:
+                self.failure = Unavailable(
+                    f"the node process of {self._data_dir} died, and may not have uploaded the last writes",
+                    remedy="keep the directory, and open and close the store again",
+                )
             _attachments.discard(self)
 
     def _attach_once(self) -> bool:
@@ -147,6 +160,7 @@ class Attachment:
                 elif kind in (WAITING, READY):
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
                     self.state, self.failure, self._has_run = kind, None, True
+                    self._is_upload_due = self._claim.uploads
                 elif kind == FAILED:
                     error = rpc.error_from_wire(fields[0])
                     if self._leaving.is_set() or (self.state == STARTING and self._is_own):
@@ -154,8 +168,10 @@ class Attachment:
                     if self.state == STARTING:  # with another application's settings
                         return True
                     log.error("the node of %s failed, and is restarted: %s", self._data_dir, error)
-                elif kind == DETACHED:
-                    break
+                elif kind in (DETACHED, STOPPED):
+                    self._is_upload_due = False
+                    if kind == DETACHED:
+                        break
             return self.state != STARTING
         finally:
             self._disconnect()
@@ -303,6 +319,8 @@ def _detach_all() -> None:
     """A store that was never closed still uploads its last writes before, say, its container ends."""
     attachments = list(_attachments)
     for attachment in attachments:
+        while attachment.restarts_for_upload:
+            time.sleep(_POLL_S)
         attachment.detach()
     for attachment in attachments:
         attachment._thread.join(CLOSE_S)

@@ -18,7 +18,7 @@ import uvloop
 from neumann.config import Config
 from neumann.embedded import explain_lock
 from neumann.env import daemon, local
-from neumann.env.attachment import FAILED, READY, STARTING, WAITING
+from neumann.env.attachment import FAILED, READY, STARTING, STOPPED, WAITING
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import (
     InUse,
@@ -69,6 +69,7 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
             await _unless_stopped(applications, RealIoThread("restore").run(partial(_restore, config)))
             if not await _run(config, applications, heartbeat):
                 raise _empty_beside_backups(config)
+        applications.announce(STOPPED)
     except Exception as error:
         applications.stop.set()
         applications.announce(FAILED, error_to_wire(_as_ours(error)))

@@ -75,6 +75,8 @@ class SharedStore(Client):
         try:
             if not self._attachment.is_inherited and self._attachment.failure is None:
                 await super().close()
+                while (attachment := self._attachment) is not None and attachment.restarts_for_upload:
+                    await asyncio.sleep(_POLL_S)
         finally:
             failure = await self._detach()
         if failure is not None:
@@ -161,4 +163,4 @@ def _claim(options: Options) -> Claim:
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
     request = (identity, rank, own.data_dir, own.id, options.settings, options.restore_if_missing)
-    return Claim(identity, rank, _PROCESS, rpc.pack(request))
+    return Claim(identity, rank, _PROCESS, rpc.pack(request), uploads=bool(options.config.backup.protect))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
 import shutil
+import signal
 
 import pytest
 
@@ -86,3 +88,36 @@ def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path
     assert admin(*shlex.split(command[1])).code == 0
     with neumann.sync.open(tmp_path / "next", **settings) as db:
         assert keys(db) == ["before", "old"]  # the first command keeps the older timeline
+
+
+@pytest.mark.parametrize("end", ["db.close()", "# the program ends"])
+def test_the_last_writes_are_uploaded_if_the_node_process_has_just_died(tmp_path, end):
+    code = f"""
+import neumann.sync, os, time
+db = neumann.sync.open("data", protect="backups", upload_interval="60s")
+for number in range(20):
+    db.put("t", str(number), number)
+while not db.status().protection.last_verification:
+    time.sleep(0.02)
+db.put("t", "last", 1)
+os.kill(int(open("data/lock").read()), 9)
+while db._store._attachment.state == "ready":
+    time.sleep(0.001)
+{end}
+"""
+    run(code, cwd=tmp_path)
+    with neumann.sync.open(tmp_path / "new", protect=tmp_path / "backups", restore_if_missing=True) as db:
+        assert len(keys(db)) == 21
+
+
+async def test_close_reports_a_node_process_that_died_before_its_last_upload(tmp_path):
+    db = await neumann.open(tmp_path / "data", protect=tmp_path / "backups")
+    await db.put("t", "k", 1)
+    pid, attachment = node_pid(tmp_path / "data"), db._attachment
+    os.kill(pid, signal.SIGSTOP)
+    closing = asyncio.create_task(db.close())
+    while db._attachment is attachment:
+        await asyncio.sleep(0.01)
+    os.kill(pid, signal.SIGKILL)
+    with pytest.raises(Unavailable):
+        await closing
