@@ -68,6 +68,19 @@ def take_over(control_fd: int, lock_fd: int) -> socket.socket:
     return socket.socket(fileno=control_fd)
 
 
+def replacement_guard(directory: str) -> Callable[[], None]:
+    """A function that exits if this path names another directory by then. A node that stops writes and
+    deletes files by their paths, which would now be those of another store."""
+    fd = os.open(directory, os.O_RDONLY)  # stays open, so that the inode is not used again
+
+    def exit_if_replaced() -> None:
+        with contextlib.suppress(OSError):  # nothing is there to protect
+            if not os.path.samestat(os.fstat(fd), os.stat(directory)):
+                exit_now()
+
+    return exit_if_replaced
+
+
 def exit_now() -> NoReturn:
     """Exit without waiting for threads, such as an abandoned restore."""
     sys.stderr.flush()

@@ -8,7 +8,7 @@ import faulthandler
 import logging
 import shlex
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NoReturn
 
@@ -56,6 +56,8 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     daemon.on_reload_signal(lambda: None)
     loop = asyncio.get_running_loop()
     await loop.create_unix_server(applications.accept, sock=daemon.take_over(control_fd, lock_fd))
+    exit_if_replaced = daemon.replacement_guard(data_dir)
+    guard = loop.create_task(_when_set(applications.stop, exit_if_replaced))  # waits first, so runs first
     heartbeat = loop.create_task(_send_heartbeats(applications))
     try:
         # A start can fail fast, and the error is for the application.
@@ -74,10 +76,17 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         applications.stop.set()
         applications.announce(FAILED, error_to_wire(_as_ours(error)))
     heartbeat.cancel()
+    guard.cancel()
+    exit_if_replaced()
     for name in (local.RPC, local.HTTP, local.CONTROL):
         local.remove(data_dir, name)
     await applications.flush_connections()
     daemon.exit_now()
+
+
+async def _when_set(event: asyncio.Event, call: Callable[[], None]) -> None:
+    await event.wait()
+    call()
 
 
 async def _send_heartbeats(applications: Applications) -> None:

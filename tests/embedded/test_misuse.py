@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
+import signal
 import threading
+from pathlib import Path
 
 import pytest
 
 import neumann
 import neumann.sync
+from neumann.env import local
 from neumann.errors import BadInput, InUse
+from tests.embedded.apps import node_pid, until
 from tests.embedded.test_in_process import run
 
 
@@ -104,3 +109,28 @@ def test_a_store_that_is_still_in_use_is_not_closed_for_another(tmp_path):
         with pytest.raises(InUse):
             neumann.sync.open(tmp_path).tables()
         db.put("t", "k", 1)
+
+
+def test_the_node_process_of_a_deleted_directory_leaves_its_successor_alone(tmp_path):
+    data = tmp_path / "data"
+    run('import neumann.sync, os; neumann.sync.open("data", shared=True); os._exit(0)', cwd=tmp_path)
+    old = node_pid(data)
+    os.kill(old, signal.SIGSTOP)  # so it outlives the next start on any machine
+    try:
+        shutil.rmtree(data)
+        db = neumann.sync.open(data, shared=True)
+        db.put("t", "k", 1)
+    finally:
+        os.kill(old, signal.SIGCONT)
+    with db:
+        until(lambda: not _runs(old), "the old node process has ended")
+        assert local.socket_address(data)
+    with neumann.sync.open(data) as db:
+        assert db.get("t", "k").value == 1
+
+
+def _runs(pid):
+    try:
+        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
