@@ -268,7 +268,8 @@ class Host:
             if not any(map(self.env.backends.list, paths)):
                 return None
         except (Unavailable, OSError) as error:
-            return Decision(Action.WAIT, f"{place} may have backups, and can't be read: {error}", "see why")
+            reason = f"{place} may have backups, and can't be read: {error}"
+            return Decision(Action.WAIT, reason, f"restore access to {place}, or correct protect")
         own = self.config.node.id
         return Decision(
             Action.WAIT,
