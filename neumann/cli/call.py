@@ -17,6 +17,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from neumann.cli import output, settings
 from neumann.config import Config, SecurityConfig, decode, split_address
@@ -62,7 +63,7 @@ class Call:
 
     @cached_property
     def node(self) -> Endpoint:
-        """The node to ask: --admin, else that of --data-dir, else the configured one or the default port."""
+        """The node to ask: --admin, --data-dir, NEUMANN_ADMIN, the configured one or the default port."""
         from neumann.env.endpoint import Endpoint, LocalEndpoint
 
         url = self.admin
@@ -254,6 +255,9 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
             if has_data_dir:  # it works on the files, unless a node process runs there
                 given = options["data_dir"]
                 options["node_dir"] = given if given and _is_shared(given) else None
+            source = click.get_current_context().get_parameter_source("admin")
+            if options["node_dir"] is not None and source is ParameterSource.ENVIRONMENT:
+                options["admin"] = None  # a flag wins over the environment
             common = {field.name: options.pop(field.name, None) for field in fields(Call)}
             function(Call(**common), **options)
 

@@ -26,6 +26,7 @@ import neumann.sync
 from neumann.cli.call import Call
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.rows import Extend
+from neumann.errors import Unavailable
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.transfer.export import export_rows
@@ -148,6 +149,17 @@ def test_a_missing_table_is_an_error(ask: Admin, db: neumann.sync.Store, tmp_pat
     assert ended.code == 10 and "their has no rows" in ended.err and "there" in ended.err
     assert [*tmp_path.iterdir()] == []
     assert ask("export", "there", "--prefix", "x").code == 10
+
+
+def test_data_dir_wins_over_the_node_in_the_environment(ask, db, tmp_path):
+    db.put("chosen", "server", 1)
+    with neumann.sync.open(tmp_path, shared=True) as embedded:
+        embedded.put("chosen", "embedded", 1)
+        assert ask("export", "chosen", "--data-dir", tmp_path).json["key"] == "embedded"
+        assert ask("delete-all", "chosen", "--yes", "--data-dir", tmp_path).code == 0
+        assert stored(embedded, "chosen") == {}
+    assert ask("delete", "chosen", "server", "--data-dir", tmp_path).code == Unavailable.exit_code
+    assert stored(db, "chosen") == {"server": 1}
 
 
 def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
