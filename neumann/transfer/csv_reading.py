@@ -162,10 +162,13 @@ def _next_row(reader: Iterator[list[str]]) -> list[str] | None:
 
 
 def _find_header(text: TextIO, reading: Reading) -> _Header:
-    """The first row with the key column, and the delimiter that splits it into the most columns."""
+    """The first row with the key column, and the delimiter that splits it into the most columns. Only titles
+    may precede it: otherwise it is a data row with a cell that equals the column's name."""
     key, found, widest, error = reading.key or "key", list[_Header](), list[str](), ""
+    widths: dict[str, dict[int, int]] = {delimiter: {} for delimiter in _DELIMITERS}
     for delimiter in _DELIMITERS:
         for line, cells, invalid in islice(_rows(text, delimiter, False), _TITLE_ROWS_MAX):
+            widths[delimiter][line] = max((n for n, cell in enumerate(cells, 1) if cell.strip()), default=0)
             names = [cell.strip().strip('"') for cell in cells]
             escaped = 0 if reading.raw else sum(map(is_escaped, names))
             names = [name[1:] if escaped and is_escaped(name) else name for name in names]
@@ -183,11 +186,29 @@ def _find_header(text: TextIO, reading: Reading) -> _Header:
         if widest[:1] == [""]:
             remedy += f"; the first column has no name: --key {_UNNAMED} uses it"
         raise BadInput(f"there is no column {key}: {', '.join(widest) or error:.80}", remedy=remedy)
-    header = max(found, key=lambda one: len(one.names))
+    header = min(found, key=lambda one: (one.line, -len(one.names)))
+    if above := _table_row_above(header, widths):
+        raise BadInput(
+            f"there is no column {key} in line {above}, and line {header.line} looks like data",
+            remedy=f"--key names the column of the keys; if line {header.line} is the header, delete the "
+            "lines above it",
+        )
     check_decoded(" ".join(header.names))
     if twice := [name for name, count in Counter(header.names).items() if name and count > 1]:
         raise BadInput(f"line {header.line}: duplicate column {', '.join(sorted(twice)):.80}")
     return header
+
+
+def _table_row_above(header: _Header, widths: dict[str, dict[int, int]]) -> int:
+    """The first line above the header that is too wide for a title, or 0. `widths` has, by delimiter and
+    line, the position of the last cell that is not empty."""
+    for delimiter, rows in widths.items():
+        width = rows.get(header.line, 0)
+        if width > 1 or delimiter == header.delimiter:
+            for line, other in rows.items():
+                if line < header.line and other >= width:
+                    return line
+    return 0
 
 
 def _cells(text: TextIO, header: _Header) -> Iterator[tuple[int, dict[str, str], str]]:

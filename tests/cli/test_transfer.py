@@ -233,6 +233,20 @@ def test_csv_as_people_save_it(ask: Admin, db: neumann.sync.Store, data: bytes) 
     assert {row.key: row.value for row in db.scan("csv")} == READ
 
 
+def test_a_data_row_is_never_the_header(ask, db):
+    db.delete_all("csv")
+    for data, words in (
+        ("user_id,state,n\n1,CA,5\n3,ID,7\n4,TX,8\n", ("--key", "id")),
+        (",name,kind\n0,door,key\n1,car,tool\n", ()),
+        ("id,tags\n1,car;key;door\n2,x;y;z\n", ()),
+        ("word\nkey\nlock\n", ()),
+    ):
+        assert (load(ask, data, *words).code, stored(db, "csv")) == (2, {}), data
+    assert load(ask, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
+    assert stored(db, "csv") == {"a": "car;key;door", "b": "x\ny|key|z"}
+    assert load(ask, "Places, 2024\nkey;n\nc;1\n").code == 0 and db.get("csv", "c").value == {"n": 1}
+
+
 def test_a_decimal_comma_is_never_guessed(ask: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     prices = "key;price\na;3,5\nb;1.234,56\nc;7\n"
