@@ -39,8 +39,16 @@ def keep_standard_streams() -> None:
 
 def write(text: str) -> None:
     """Print a result and one newline. Nothing in it steers the terminal."""
-    sys.stdout.write(printable(text.rstrip("\n")) + "\n")
+    sys.stdout.write(encodable(printable(text.rstrip("\n"))) + "\n")
     sys.stdout.flush()
+
+
+def encodable(text: str) -> str:
+    """The text with JSON escapes for the characters that the encoding of standard output lacks."""
+    encoding = sys.stdout.encoding or "utf-8"
+    if encoding == "utf-8":
+        return text
+    return "".join(char if char.encode(encoding, "ignore") else json.dumps(char)[1:-1] for char in text)
 
 
 def printable(text: str) -> str:

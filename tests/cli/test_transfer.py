@@ -367,6 +367,15 @@ def test_an_export_does_not_steer_a_terminal(server, db, words):
     assert "title" in shown and shown.isprintable()
 
 
+def test_a_locale_without_utf_8_loses_no_character(server, db):
+    db.put("locale", "k", "é😀")
+    environ = {**os.environ, "PYTHONIOENCODING": "latin-1", "NEUMANN_ADMIN": server.url}
+    exported = subprocess.check_output([BIN / "neumann-admin", "export", "locale", "--csv"], env=environ)
+    assert exported.decode() == "key,value\nk,é😀\n"
+    shown = subprocess.check_output([BIN / "neumann-admin", "get", "locale", "k"], env=environ)
+    assert json.loads(shown.decode("latin-1")) == "é😀"
+
+
 @pytest.mark.parametrize(
     ("words", "winner"),
     [((), "OR"), (("--overwrite",), "ME"), (("--dry-run",), None), (("--batch", "1"), "OR")],

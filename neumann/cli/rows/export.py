@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import signal
 import sys
 from typing import Any
@@ -64,6 +65,8 @@ def export(
     as_csv = as_csv or (path or "").endswith(".csv")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     source = _source(call, **given)
+    if path is None and isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
+        sys.stdout.reconfigure(encoding="utf-8")  # as with --output, whatever the locale
     with (
         private_output(settings.absolute(path))
         if path is not None
@@ -80,7 +83,7 @@ def export(
 
 
 def _for_terminal(line: str) -> str:
-    return output.one_line(line[:-1]).replace("\x1b", "\\u001b") + "\n"
+    return output.encodable(output.one_line(line[:-1]).replace("\x1b", "\\u001b")) + "\n"
 
 
 def _source(
