@@ -16,6 +16,8 @@ if TYPE_CHECKING:  # short commands such as `get` import this module and must no
 
 _OVERDUE_S = 1.0
 """The time left for a row that is due but not deleted yet, so that an export has every row of a scan."""
+_REREADS_MAX = 3
+"""A row that changes at each lookup and never has an expiry record is a busy permanent row."""
 
 
 class Row(NamedTuple):
@@ -123,11 +125,14 @@ class Expiries:
             return self._join_new(row)
         return self._with_record(row, record)
 
-    def _join_new(self, row: Row) -> Row | None:
+    def _join_new(self, row: Row, rereads: int = _REREADS_MAX) -> Row | None:
         _, _, name, _, _ = command.expiry_record(row.table, row.key, 1)
         stored = self._source.get(EXPIRY_TABLE, name)
         if stored is None:  # the row is permanent, or it has just expired together with its record
-            return self._source.get(row.table, row.key)
+            current = self._source.get(row.table, row.key)
+            if current is None or current.revision == row.revision or not rereads:
+                return current
+            return self._join_new(current, rereads - 1)  # it was rewritten, perhaps with an expiry
         found = _decode(stored)
         if found is None or found[1].revision < row.revision:
             return row

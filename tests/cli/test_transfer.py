@@ -545,6 +545,24 @@ def test_a_row_that_is_written_during_the_export_keeps_its_expiry(server, db):
     assert [line["key"] for line in lines if "expires_in" in line] == ["expiring"]
 
 
+def test_a_row_that_is_recreated_during_the_export_keeps_its_expiry(server, db):
+    class Racing(NodeRows):
+        def rows(self, table, prefix):
+            if table == "recreated":
+                db.put(table, "k", "old")
+            return super().rows(table, prefix)
+
+        def get(self, table, key):
+            if table == "recreated" and db.get(table, key).value == "old":
+                db.put(table, key, "new", expires_in=3600)
+            return super().get(table, key)
+
+    lines = []
+    source = Racing(Call(server.url, None, "text", None, None, 60.0, True))
+    assert export_rows(source, ["recreated"], lines.append) == (1, 1)
+    assert json.loads(lines[0])["value"] == "new"
+
+
 def test_rows_do_not_age_between_a_recovery_target_and_its_restore(ask, db, server, tmp_path):
     db.put("restored", "k", 1, expires_in=3600)
     written = db.get("restored", "k").time_ns
