@@ -185,8 +185,9 @@ class Endpoint:
             body = json.loads(text)
         except ValueError:
             body = None
-        if 200 <= response.status < 300 and body is not None:
-            return Reply(response.status, body, {k.lower(): v for k, v in response.getheaders()})
+        else:
+            if 200 <= response.status < 300:
+                return Reply(response.status, body, {k.lower(): v for k, v in response.getheaders()})
         if not isinstance(body, dict) or "code" not in body:
             raise NeumannError(
                 f"{self.url} returned {response.status} {response.reason} without a neumann JSON body",

@@ -115,6 +115,11 @@ def test_every_value_survives(db: neumann.sync.Store, ask: Admin, server: Server
     assert printed.encode() == (tmp_path / "0.jsonl").read_bytes()
 
 
+def test_get_prints_a_null_value(ask):
+    assert ask("put", "nulls", "k", "null").code == 0
+    assert ask("get", "nulls", "k")[:2] == (0, "null\n")
+
+
 def test_a_refused_row_harms_no_other(db: neumann.sync.Store, ask: Admin, tmp_path: Path) -> None:
     """Some are refused here, and those that are too large by the server, in the middle of a batch."""
     file = tmp_path / "mixed.jsonl"
