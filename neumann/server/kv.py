@@ -245,7 +245,7 @@ class KvRoutes:
 
 def _condition_of(request: Request) -> _Condition:
     """The condition in If-Match: "revision" or If-None-Match: *."""
-    match, none_match = _header(request, "If-Match"), _header(request, "If-None-Match")
+    match, none_match = _header(request, "If-Match"), _header(request, "If-None-Match") or None
     if match is not None and none_match is not None:
         raise BadInput("If-Match and If-None-Match exclude each other", remedy="send one")
     if none_match is not None:
@@ -265,8 +265,8 @@ def _revision_of(etag: str) -> int | None:
 
 
 def _header(request: Request, name: str) -> str | None:
-    """The value of a header, or None if it is empty. One that is there several times is a list."""
-    return ", ".join(request.headers.getall(name)) or None if name in request.headers else None
+    """The value of a header, or None if it is absent. One that is there several times is a list."""
+    return ", ".join(request.headers.getall(name)) if name in request.headers else None
 
 
 def _has_value(op: _Op) -> bool:

@@ -82,6 +82,7 @@ async def test_an_address_that_is_not_utf_8_is_refused(web: Web) -> None:
 
 
 CONDITIONS_THAT_MAKE_NO_SENSE: list[Any] = [
+    {"If-Match": ""},
     {"If-Match": "*"},
     {"If-Match": '"-1"'},
     {"If-Match": "W/x"},
