@@ -338,16 +338,16 @@ def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | 
 def batch_of(operations: Iterable[Operation | object]) -> command.Command:
     """The command of a batch."""
     plain: list[command.Operation] = []
-    records: list[command.Operation] = []
-    for op in operations:
+    records: dict[int, command.Operation] = {}
+    for at, op in enumerate(operations):
         if isinstance(op, Put):
             wanted = condition(op.if_absent, op.if_revision)
             plain.append((command.PUT, op.table, op.key, wanted, command.pack_value(op.value)))
             if op.expires_in is not None:
-                records.append(command.expiry_record(op.table, op.key, op.expires_in))
+                records[at] = command.expiry_record(op.table, op.key, op.expires_in)
         elif isinstance(op, Extend):
             plain.append((command.CHECK, op.table, op.key, (command.REVISION, op.if_revision), None))
-            records.append(command.expiry_record(op.table, op.key, op.expires_in, op.if_revision))
+            records[at] = command.expiry_record(op.table, op.key, op.expires_in, op.if_revision)
         elif isinstance(op, Delete):
             plain.append((command.DELETE, op.table, op.key, condition(False, op.if_revision), None))
         elif isinstance(op, Check):
@@ -355,4 +355,4 @@ def batch_of(operations: Iterable[Operation | object]) -> command.Command:
             plain.append((command.CHECK, op.table, op.key, wanted, None))
         else:
             raise BadInput(f"a batch takes Put, Delete, Check and Extend, not {type(op).__name__}")
-    return command.batch(plain + records)
+    return command.batch(plain + command.effective_records(plain, records))

@@ -161,6 +161,17 @@ def expiry_record(table: str, key: str, seconds: float, revision: int = 0) -> Op
     return PUT, EXPIRY_TABLE, expiry_key(table, key), None, pack_value(record)
 
 
+def effective_records(ops: list[Operation], records: dict[int, Operation]) -> list[Operation]:
+    """The expiry records to append to a batch. `records` has them by the position of their op in `ops`.
+
+    All rows of a batch get one revision, so a record would also expire a later put of its row. It is omitted.
+    """
+    if not records:
+        return []
+    last_put = {row_key(op[1], op[2]): at for at, op in enumerate(ops) if op[0] == PUT}
+    return [record for at, record in records.items() if last_put.get(row_key(*ops[at][1:3]), at) <= at]
+
+
 def expiry_key(table: str, key: str) -> str:
     """The key of a row's record in EXPIRY_TABLE."""
     return hashlib.sha256(row_key(table, key).encode(errors="surrogatepass")).hexdigest()[:32]

@@ -198,9 +198,10 @@ class KvRoutes:
         """Write several rows, all or none."""
         self._check_rows(len(inputs["ops"]))
         ops = [_batch_op(number, op) for number, op in enumerate(inputs["ops"], 1)]
-        if records := [_record(op["put"]) for op in inputs["ops"] if "expires_in" in op.get("put", ())]:
+        puts = (op.get("put", ()) for op in inputs["ops"])
+        if records := {at: _record(put) for at, put in enumerate(puts) if "expires_in" in put}:
             command.check_expiry(self._node.feature_level)
-            ops += records
+            ops += command.effective_records(ops, records)
             self._check_rows(len(ops))
         encoded = command.encode_batch(ops)
         if any(map(_has_value, ops)):

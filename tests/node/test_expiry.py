@@ -75,6 +75,21 @@ async def test_a_row_goes_by_an_ordinary_delete_when_its_time_is_over(tmp_path: 
                 await asyncio.sleep(0.01)
 
 
+async def test_the_last_put_of_a_batch_decides_the_expiry(tmp_path: Path) -> None:
+    async with neumann.open(str(tmp_path)) as db:
+        await db.batch(
+            [
+                Put("t", "kept", 1, expires_in=0.01),
+                Put("t", "kept", 2),
+                Put("t", "brief", 1),
+                Put("t", "brief", 2, expires_in=0.02),
+            ]
+        )
+        await gone(db, "brief")
+        await beat(db)
+        assert [(row.key, row.value) async for row in db.scan("t")] == [("kept", 2)]
+
+
 async def test_a_clock_that_jumps_expires_nothing(tmp_path: Path, clock: Clock) -> None:
     async with neumann.open(str(tmp_path)) as db:
         await db.put("t", "k", 1, expires_in=100)

@@ -119,6 +119,14 @@ async def test_a_condition_that_a_route_does_not_read_is_refused(web: Web) -> No
     assert (await web.ask("GET", "/kv/t/k")).body == "of somebody else"
 
 
+async def test_the_last_put_of_a_batch_decides_the_expiry(web: Web) -> None:
+    puts = [("kept", {"expires_in": 60}), ("kept", {}), ("brief", {}), ("brief", {"expires_in": 60})]
+    ops = [{"put": {"table": "t", "key": key, "value": 1, **expiry}} for key, expiry in puts]
+    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 200
+    records = (await web.ask("GET", "/kv/neumann_expiry")).body["rows"]
+    assert [record["value"]["key"] for record in records] == ["brief"]
+
+
 async def test_a_batch_is_all_or_nothing(web: Web) -> None:
     await web.ask("PUT", "/kv/t/old", "here")
     ops: list[Any] = [
