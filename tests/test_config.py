@@ -239,6 +239,7 @@ REFUSED = {
         '[security] tls_cert_file is needed with tls = "accept"',
         "cert-create",
     ),
+    "not a number": ("[wal]\narchive_timeout = nan", "archive_timeout", "nan"),
     "no node id": ("[node.x]\n", "x is an unknown key", "did you mean"),
     "not TOML": ("[wal\n", "c.toml: not TOML", "line 3"),
 }

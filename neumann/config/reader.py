@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import math
 import re
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping
@@ -314,7 +315,7 @@ def _to_int(value: object, is_text: bool) -> int:
 def _to_float(value: object, is_text: bool) -> float:
     if is_text and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", str(value)):
         return float(str(value))
-    if not isinstance(value, int | float) or isinstance(value, bool):
+    if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
         raise ValueError("a number of seconds")
     return float(value)
 
