@@ -10,13 +10,14 @@ from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
 from neumann.env.scratch import scratch_directory
-from neumann.errors import BadInput, NotFound
+from neumann.errors import BadInput, NotFound, WrongHistory
 from neumann.format.command import row_key, split_row_key, unpack_value
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.progress import Progress
 from neumann.query import statement
 from neumann.query.statement import Params, QueryResult
+from neumann.recovery.adopt import read_identity
 from neumann.recovery.plan import Plan
 from neumann.recovery.restore import replay_into
 from neumann.snapshot.publish import newest_complete, open_published
@@ -107,6 +108,22 @@ class PastState:
         if self._view is None:
             raise BadInput("this state is closed", remedy="read it inside `with repo.open_at(...) as past:`")
         return self._view
+
+
+def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
+    """WrongHistory, with the plan closed, unless it reads the cluster of this data directory (R11)."""
+    archived = plan.path.cut.history.cluster_id
+    try:
+        own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
+        if own != archived:
+            holds = f"cluster {own.hex()}" if own else "no cluster"
+            raise WrongHistory(
+                f"{root} holds {holds}, but {plan.request.repo} holds cluster {archived.hex()}",
+                remedy="name the repository of that directory with --repo",
+            )
+    except BaseException:
+        plan.prefetcher.close()
+        raise
 
 
 def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:

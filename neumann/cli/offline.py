@@ -21,7 +21,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput
 from neumann.format.times import time_text
-from neumann.past import PastState, open_newest, open_planned, open_snapshot
+from neumann.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
 from neumann.recovery.plan import Request
 from neumann.runtime import file_env
 
@@ -40,7 +40,7 @@ def open_state(
     if stale or (snapshot is not None and (is_past or data_dir is not None)):
         raise BadInput("--stale, --snapshot, and --data-dir or --until exclude each other", remedy="give one")
     if is_past:
-        return _open_past(call, archive, target, data_dir)
+        return _open_past(call, archive, target, data_dir or call.node_dir)
     if snapshot is not None:
         return open_snapshot(RealDisk(), settings.absolute(snapshot))
     assert data_dir is not None
@@ -74,6 +74,8 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
         )
         env = file_env(files)
         plan = prepare(env, request, repository)
+        if not (archive.repo or archive.wal_dir) and node.data_dir != node.config.node.data_dir:
+            check_same_cluster(env.disk, node.data_dir, plan)  # the repository is the configured node's
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:
             return open_planned(env, plan, progress)

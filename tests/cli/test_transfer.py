@@ -26,7 +26,7 @@ import neumann.sync
 from neumann.cli.call import Call
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.rows import Extend
-from neumann.errors import Unavailable
+from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.transfer.export import export_rows
@@ -165,6 +165,20 @@ def test_data_dir_wins_over_the_node_in_the_environment(ask, db, tmp_path):
         assert stored(embedded, "chosen") == {}
     assert ask("delete", "chosen", "server", "--data-dir", tmp_path).code == Unavailable.exit_code
     assert stored(db, "chosen") == {"server": 1}
+
+
+def test_the_past_of_a_data_dir_never_comes_from_another_cluster(admin, stopped, data, archive, tmp_path):
+    repo, other, config = tmp_path / "repo", tmp_path / "other", tmp_path / "config.toml"
+    repo.mkdir()
+    archive.rename(repo / "wal")
+    config.write_text(f"{stopped.config.read_text()}\n[backup]\nrepo = '{repo}'\n")
+    neumann.sync.open(other).close()
+    past = ("--config", config, "--until", "latest", "--data-dir")
+    for words in (("get", "t", "k1"), ("scan", "t"), ("export", "t"), ("query", "SELECT * FROM t")):
+        assert admin(*words, *past, other)[:2] == (WrongHistory.exit_code, "")
+    assert admin("get", "t", "k1", *past, tmp_path / "misspelled").code == WrongHistory.exit_code
+    for own in ((stopped.data_dir,), (data,), (other, "--repo", repo)):
+        assert admin("get", "t", "k1", *past, *own)[:2] == (0, "1\n")
 
 
 def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
