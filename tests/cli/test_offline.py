@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
+from neumann.errors import NotFound, StorageFailed
 from neumann.format.ids import VOTER
 from neumann.format.ids import Member as IdsMember
 from neumann.format.names import Paths
@@ -267,3 +269,17 @@ def test_json_of_a_plan(admin: Admin, archive: Path) -> None:
     assert plan["cut"]["index"] == 3
     assert plan["taken"]["index"] == 3
     assert plan["not_taken"]["index"] == 4
+
+
+def test_a_data_directory_without_permission_is_not_called_empty(admin: Admin, data: Path) -> None:
+    words, user = ("export", "t", "--data-dir", data), os.geteuid()
+    assert admin(*words).code == 0
+    data.chmod(0)
+    os.seteuid(user or 65534)  # root may enter any directory
+    try:
+        ended = admin(*words)
+    finally:
+        os.seteuid(user)
+        data.chmod(0o700)
+    assert ended.code == StorageFailed.exit_code
+    assert admin("export", "t", "--data-dir", data / "missing").code == NotFound.exit_code
