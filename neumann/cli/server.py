@@ -128,8 +128,12 @@ class _Settings:
         }
 
     def read(self) -> Config:
-        """The configuration that a start would have now."""
-        return daemon.with_open_files(settings.read_config(self._path, self._overrides))
+        """The configuration that a start would have now. A file that was read once must stay readable: the
+        defaults would turn off tokens and protection."""
+        path = settings.config_path(self._path)
+        config = daemon.with_open_files(settings.read_config(path, self._overrides))
+        self._path = path
+        return config
 
     def begin_log(self, config: Config) -> None:
         """Apply the section [log]."""

@@ -18,12 +18,17 @@ from neumann.errors import BadInput, ConfigError
 DEFAULT_PATH = "/etc/neumann/config.toml"
 
 
+def config_path(path: str | None) -> str | None:
+    """The file to read: `path`, NEUMANN_CONFIG, or the default one if it exists."""
+    return (
+        path or os.environ.get("NEUMANN_CONFIG") or (DEFAULT_PATH if os.path.exists(DEFAULT_PATH) else None)
+    )
+
+
 def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
     """The configuration of this process, with an absolute data directory. Raises ConfigError."""
-    given = path or os.environ.get("NEUMANN_CONFIG")
-    text = ""
-    if given or os.path.exists(DEFAULT_PATH):
-        text = _read_text(given or DEFAULT_PATH)
+    given = config_path(path)
+    text = _read_text(given) if given else ""
     found = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
     if found.backup.protect:
         protect = normalize(found.backup.protect, "[backup] protect")

@@ -168,3 +168,32 @@ server.main()
         until(lambda: "keep_newest is 5 now" in starting.log.read_text())
     finally:
         assert starting.stop() == 0
+
+
+def test_the_default_file_must_stay_readable(
+    admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: without the file, a reload applied the defaults, which have no tokens and no `protect`."""
+    node, program, token = Server(tmp_path / "server"), tmp_path / "neumann", tmp_path / "token"
+    token.write_text("secret\n")
+    node.config.write_text(f"{node.config.read_text()}\n[security]\ntoken_file = '{token}'\n")
+    program.write_text(
+        f"""#!{sys.executable}
+import sys
+from neumann.cli import server, settings
+
+settings.DEFAULT_PATH = sys.argv[2]
+del sys.argv[1:3]  # --config FILE
+server.main()
+"""
+    )
+    program.chmod(0o755)
+    monkeypatch.setattr(conftest, "NEUMANN", program)
+    node.start("--bootstrap", "--node-id", "n1")
+    try:
+        node.config.unlink()
+        assert admin("reload", "--admin", node.url, "--token-file", token).code == 2
+        assert admin("tables", "--admin", node.url).code == 2
+        assert admin("tables", "--admin", node.url, "--token-file", token).code == 0
+    finally:
+        assert node.stop() == 0
