@@ -171,7 +171,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
         hopeful = [n for n in late if (s := states[n]) is not None and now - s.heard_ns < silent_ns]
         is_busy = replica.snapshots.is_busy
         if not (hopeful or is_busy) or now >= deadline_ns:
-            return late
+            return [replica.identity.node_id, *late] if is_busy else late
         await asyncio.sleep(POLL_S)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -74,3 +76,26 @@ async def test_nothing_is_removed_during_a_pause(tmp_path: Path) -> None:
         await replica.snapshots.checkpointer.drain()
         assert len([name for name in disk.list(paths.store) if name.endswith(".manifest")]) == 2
         await until(lambda: len(disk.list(paths.wal)) == 1, "what nobody needs is dropped")
+
+
+async def test_a_leader_that_still_writes_a_snapshot_is_a_laggard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: after the wait, its files were reported as safe to copy."""
+    async with one_node(config_of(tmp_path)) as node:
+        await node.write(put("a"))
+        released, run = asyncio.Event(), node.env.jobs.run
+
+        async def run_late(*job: Any, **options: Any) -> Any:
+            await released.wait()
+            return await run(*job, **options)
+
+        monkeypatch.setattr(node.env.jobs, "run", run_late)
+        snapshot = asyncio.create_task(node.snapshot())
+        await until(lambda: bool(node.gauges()["snapshot_in_progress"]), "the snapshot has started")
+        busy = await node.pause_writes(timeout_s=0.2)
+        released.set()
+        await snapshot
+        idle = await node.pause_writes()
+        assert (busy["applied_by"], busy["laggards"]) == ([], ["n1"])
+        assert (idle["applied_by"], idle["laggards"]) == (["n1"], [])
