@@ -70,6 +70,7 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
             remedy=f"look for {snapshot_id} in neumann-admin snapshot-list",
             detail={"id": snapshot_id},
         ) from None
+    replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
     return {
         "id": snapshot_id,
         "index": index,

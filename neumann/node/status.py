@@ -26,6 +26,7 @@ HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-c
 
 _WAIT = "wait: neumann-admin cluster-status --wait 300"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
+_NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
 _FRESH_TIMEOUTS = 3
 _FAILURES_MAX = 3
 _LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
@@ -243,6 +244,10 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
         why = status.last_error or "archive_command does not end"
         cause = f"the archive is {lag.seconds:.0f} s behind (archive_timeout {timeout_s} s): {why}"
         return Problem("archive", cause, _FIX_COMMAND)
+    # The leader cannot see the backups, but each one starts by requesting a snapshot.
+    if (break_index := replica.applier.lag.break_index) > replica.snapshots.requested_index:
+        cause = f"archiving was interrupted before index {break_index}, and no later base backup is known"
+        return Problem("archive", cause, _NEW_BASE)
     return None
 
 

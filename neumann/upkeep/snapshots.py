@@ -48,7 +48,8 @@ class Snapshots:
     differs, the replica has diverged and ends. A replica that has ended makes, publishes and prunes nothing.
 
     `newest` is (index, digest) of the newest snapshot that is finished, including its publication, and
-    `finished_manifest` is its manifest. `manifest` is the newest durable manifest.
+    `finished_manifest` is its manifest. `manifest` is the newest durable manifest. `requested_index` is that
+    of the newest snapshot that a client, such as a backup, got from this replica as the leader.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Snapshots:
         self.manifest = manifest
         self.published = published
         self.published_ns = 0
+        self.requested_index = 0
         self.restore_points: list[tuple[str, int, int]] = []
         self._context = context
         self._repair = repair

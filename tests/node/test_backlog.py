@@ -264,6 +264,10 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         await node.write(put("last"))
         await node.archive_flush(20.0)
         await until(lambda: replica_of(node).snapshots.newest[0] > lost, "a snapshot behind it")
+        status = await node.status()
+        assert (status["verdict"], status["archive"]["state"]) == ("DEGRADED", "trouble") and status["remedy"]
+        await node.snapshot()  # as each base backup does
+        assert (await node.status())["verdict"] == "SAFE"
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
     assert found.wrong == [] and found.ranges[0].first_index == lost + 1
 
