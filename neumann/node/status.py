@@ -27,6 +27,10 @@ HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-c
 _WAIT = "wait: neumann-admin cluster-status --wait 300"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
+_REPAIR = (
+    "start a node that has an intact copy, or restore a backup; the next scrub checks again, and "
+    "neumann-admin verify-checksums --admin URL starts one"
+)
 _FRESH_TIMEOUTS = 3
 _FAILURES_MAX = 3
 _LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
@@ -157,6 +161,9 @@ def verdict(
         )
         if nodes
     ]
+    if corrupt := replica.repair.corrupt_in_use():
+        more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+        problems.append((f"unrepaired corruption on {replica.identity.node_id}: {corrupt[0]}{more}", _REPAIR))
     if len(voters) < wanted:
         remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
         problems.append((f"{len(voters)} of {wanted} voters", remedy))

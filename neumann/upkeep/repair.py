@@ -58,7 +58,9 @@ class Repair:
         self._metrics = metrics
         self._peers = peers
         self._running: dict[str, asyncio.Task[RepairResult]] = {}
-        self._logged: set[str] = set()
+        self.unrepaired: set[str] = set()
+        """Paths of the files that were corrupt when they were last read. Some may have been dropped since."""
+        self.on_unrepaired: Callable[[], None] = lambda: None
         self._waiting: set[asyncio.Task[bool]] = set()
         self._stopped = False
 
@@ -153,13 +155,14 @@ class Repair:
                     outcome = RepairResult.LATER
                 continue
             self._metrics.count_corruption(file.kind, "repaired")
-            self._logged.discard(file.path)
+            self.unrepaired.discard(file.path)
             log.error("repaired %s with the copy from %s: %s", file.path, address, what)
             return RepairResult.REPAIRED
         self._metrics.count_corruption(file.kind, "unrepaired")
-        if file.path not in self._logged:
-            self._logged.add(file.path)
+        if file.path not in self.unrepaired:
+            self.unrepaired.add(file.path)
             log.error("%s; it can't be repaired now (%s)", what, "; ".join(why) or "there is no peer")
+            self.on_unrepaired()
         return outcome
 
     async def _fetch(self, file: _CorruptFile, address: str) -> None:
@@ -188,13 +191,22 @@ class Repair:
             raise NotFound(f"{file.path} was dropped from the log concurrently")
 
     def _replace(self, source: str, target: str) -> None:
-        disk, directory = self._env.disk, posixpath.dirname(target)
-        disk.rename(source, target)
-        disk.sync_dir(directory)
-        digest = names.parse_table(posixpath.basename(target))
+        self._env.disk.rename(source, target)
+        self._env.disk.sync_dir(posixpath.dirname(target))
+        self._use_new_file(target)
+
+    def _use_new_file(self, path: str) -> None:
+        directory, name = posixpath.split(path)
+        digest = names.parse_table(name)
         if digest is not None and directory == self._paths.store:
-            publish.relink(disk, self._paths, posixpath.basename(target))
+            publish.relink(self._env.disk, self._paths, name)
             self._reopen(digest)
+
+    async def found_intact(self, path: str) -> None:
+        """The scrub has verified this file. If it was corrupt before, an operator may have replaced it."""
+        if path in self.unrepaired:
+            await self._io_thread.run(partial(self._use_new_file, path))
+            self.unrepaired.discard(path)
 
     def _is_needed(self, file: _CorruptFile) -> bool:
         name, segments = posixpath.basename(file.path), self.segments
@@ -227,6 +239,14 @@ class ReplicaRepair(Repair):
 
     def _reopen(self, digest: bytes) -> None:
         self._context.store.reopen(digest)
+
+    def corrupt_in_use(self) -> list[str]:
+        """The unrepaired files that are still part of the store or the log."""
+        if not self.unrepaired:
+            return []
+        context = self._context
+        tables = (f"{self._paths.store}/{names.table_name(t.digest)}" for t in context.store.manifest.tables)
+        return sorted(self.unrepaired & {*tables, *(segment.path for segment in context.wal.segments())})
 
 
 class RepairResult(Enum):

@@ -67,6 +67,8 @@ class Scrub:
         self._wait_s = 0.0 if is_urgent else FIRST_PASS_S
         self._request = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._timeout: asyncio.Timeout | None = None
+        repair.on_unrepaired = self._hurry
 
     def _bytes_per_s(self) -> int:
         return self._context.config.store.scrub_bytes_per_s
@@ -134,18 +136,28 @@ class Scrub:
                 )
             finally:
                 self.progress.running = False
-            self._wait_s = PASS_AFTER_CORRUPTION_S if self.progress.unrepaired else PASS_S
+            is_corrupt = self.progress.unrepaired or self._repair.corrupt_in_use()
+            self._wait_s = PASS_AFTER_CORRUPTION_S if is_corrupt else PASS_S
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
     async def _wait(self) -> bool:
         """Wait until the next pass is due. True if it was requested, even before the scrub started."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._wait_s):
-                await self._request.wait()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._wait_s) as self._timeout:
+                    await self._request.wait()
+        finally:
+            self._timeout = None
         is_asked = self._request.is_set()
         self._request.clear()
         return is_asked
+
+    def _hurry(self) -> None:
+        """A repair has failed between two passes: start the next one soon."""
+        if self._timeout is not None and not self._timeout.expired():
+            soon = asyncio.get_running_loop().time() + PASS_AFTER_CORRUPTION_S
+            self._timeout.reschedule(min(soon, self._timeout.when() or soon))
 
     async def _pass(self) -> None:
         if not self.progress.running:
@@ -259,6 +271,7 @@ class Scrub:
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
             await self._read(read, scope)
+            await self._repair.found_intact(path)
         except FileNotFoundError:
             return
         except OSError as error:

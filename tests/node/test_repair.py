@@ -140,6 +140,29 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
         assert len(await keys_of(node)) == 50, "it is well again by itself"
 
 
+@pytest.mark.parametrize("found_by", ["read", "scrub"])
+async def test_a_leader_is_degraded_while_it_has_a_corrupt_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found_by: str
+) -> None:
+    monkeypatch.setattr("neumann.upkeep.scrub.PASS_AFTER_CORRUPTION_S", 0.05)
+    async with one_node(config_of(tmp_path)) as node:
+        await write_rows(node, range(50), {"text": "x" * 50})
+        await node.snapshot()
+        [path] = tables(tmp_path, "n1")
+        good = Path(shutil.copy(path, tmp_path / "good"))
+        flip(path, 100)
+        if found_by == "scrub":
+            await scrubbed(node)
+        else:
+            with pytest.raises(Corrupt):
+                await node.scan("t")
+        status = await node.status()
+        assert status["verdict"] == "DEGRADED" and path.name in status["reason"] and status["remedy"]
+        good.rename(path)
+        await until(lambda: node.gauges()["cluster_safe"] == 1, "the next scrub finds it intact")
+        assert len(await keys_of(node)) == 50
+
+
 async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         follower = await with_a_snapshot(running)
