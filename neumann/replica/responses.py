@@ -80,9 +80,9 @@ async def end_all(*ends: End, failed: BaseException | None = None) -> None:
             if (rest := end()) is not None:
                 await rest
         except BaseException as error:  # a cancellation too: it takes effect when everything has ended
-            if failed is not None:
-                log.error("what ends met another error: %s", error, exc_info=error)
-            else:
+            if failed is None:
                 failed = error
+            elif not (isinstance(error, asyncio.CancelledError) and type(failed) is type(error)):
+                log.error("another error while stopping: %s", error, exc_info=error)
     if failed is not None:
         raise failed

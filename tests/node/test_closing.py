@@ -72,3 +72,12 @@ async def test_a_node_is_closed_even_if_parts_fail_to_close(
     marks.close()
     async with one_node(config) as again:
         assert leads(again)
+
+
+async def test_a_repeated_cancellation_is_not_logged_as_an_error(caplog):
+    async def cancelled():
+        raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError):
+        await end_all(cancelled, cancelled)
+    assert not caplog.records
