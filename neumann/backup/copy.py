@@ -18,16 +18,27 @@ from neumann.archive.push import push
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, read_checks, write_check
 from neumann.backup.extent import note_log
+from neumann.backup.known_log import open_log
 from neumann.backup.manage import write_pin
 from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
 from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import BadInput, Corrupt, FormatTooNew, NeumannError, NotFound, RefusedByState
+from neumann.errors import (
+    BadInput,
+    Corrupt,
+    FormatTooNew,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    WrongHistory,
+)
 from neumann.format import names
 from neumann.format.checksum import digest
+from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
+from neumann.recovery.catalog import Catalog
 from neumann.snapshot.publish import table_path
 from neumann.snapshot.segment_file import intact_frames
 
@@ -70,7 +81,9 @@ def copy(
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
-    present = {backup.id for backup in target.backups(with_records=False) if backup.is_complete}
+    held = target.backups(with_records=False)
+    _check_owner(source, backups, target, held)
+    present = {backup.id for backup in held if backup.is_complete}
     present &= {check.backup for check in read_checks(target)}  # a killed copy has not written its check
     skipped = present | inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id not in skipped}
@@ -109,6 +122,31 @@ def copy(
     source.write_record(COPY, digest(target.location.encode()).hex()[:16], record)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
+
+
+def _check_owner(
+    source: RepositoryFiles, backups: list[Backup], target: RepositoryFiles, held: list[Backup]
+) -> None:
+    """WrongHistory if the target has files of another cluster, or another backup under one of these ids."""
+    remedy = "give each cluster its own repository"
+    own = _catalog(source, backups).cluster_ids()
+    if own and (others := _catalog(target, held).cluster_ids() - own):
+        raise WrongHistory(
+            f"{target.location} has files of cluster {min(others).hex()}, not of {min(own).hex()}",
+            remedy=remedy,
+        )
+    digests = {one.id: layout_digest(one.manifest) for one in backups if one.manifest is not None}
+    for one in held:
+        if one.manifest is not None and digests.get(one.id) not in (None, layout_digest(one.manifest)):
+            raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
+
+
+def _catalog(repository: RepositoryFiles, backups: list[Backup]) -> Catalog:
+    catalog = open_log(repository)
+    for backup in backups:
+        if backup.manifest is not None:
+            catalog.add_history(backup.manifest.history)
+    return catalog
 
 
 def _has_expired(source: RepositoryFiles, name: str) -> bool:
