@@ -10,6 +10,7 @@ neither backups nor log at the target: `expire` runs separately in each reposito
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
@@ -73,7 +74,7 @@ def copy(
 
     `progress` counts backups and log files.
     """
-    if source.location == target.location:
+    if _resolved(source.location) == _resolved(target.location):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
     backups = source.backups()
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
@@ -122,6 +123,10 @@ def copy(
     source.write_record(COPY, digest(target.location.encode()).hex()[:16], record)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
+
+
+def _resolved(location: str) -> str:
+    return posixpath.realpath(location) if location.startswith("/") else location
 
 
 def _check_owner(

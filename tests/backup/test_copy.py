@@ -8,7 +8,7 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
-from neumann.errors import WrongHistory
+from neumann.errors import BadInput, WrongHistory
 from tests.backup.months import Months, files_in
 
 
@@ -53,3 +53,11 @@ def test_the_log_of_another_cluster_refuses_backups(tmp_path):
     with pytest.raises(WrongHistory):
         backed_up(tmp_path, "a", "k").copy_to(months.path)
     assert files_in(months.path) == before
+
+
+def test_a_link_to_the_source_is_not_a_copy(tmp_path):
+    source = backed_up(tmp_path, "a", "k")
+    (tmp_path / "link").symlink_to("a")
+    with pytest.raises(BadInput):
+        source.copy_to(tmp_path / "link")
+    assert not source.list().copies
