@@ -88,7 +88,8 @@ def copy(
     present &= {check.backup for check in read_checks(target)}  # a killed copy has not written its check
     skipped = present | inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id not in skipped}
-    work = {name: partial(_copy_backup, source, target, one, clock) for name, one in missing.items()}
+    intact: set[str] = set()
+    work = {name: partial(_copy_backup, source, target, one, clock, intact) for name, one in missing.items()}
     work |= {name: partial(_copy_log, source, target, name) for name in _missing_log(source, target, listed)}
     work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
     work |= {
@@ -243,13 +244,17 @@ def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied
 
 
 def _copy_backup(
-    source: RepositoryFiles, target: RepositoryFiles, backup: Backup, clock: Callable[[], int]
+    source: RepositoryFiles,
+    target: RepositoryFiles,
+    backup: Backup,
+    clock: Callable[[], int],
+    intact: set[str],
 ) -> int | None:
     """Return the number of bytes moved. Every byte is checked, so the target records the backup as
     verified."""
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
-    made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns)
+    made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
     return made.moved_bytes

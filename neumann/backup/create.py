@@ -42,10 +42,19 @@ class Source(NamedTuple):
 
 
 def create(
-    repository: RepositoryFiles, source: Source, now_ns: int, progress: Progress | None = None
+    repository: RepositoryFiles,
+    source: Source,
+    now_ns: int,
+    progress: Progress | None = None,
+    *,
+    intact: set[str] | None = None,
 ) -> Copied:
     """Copy the snapshot. Raises WrongHistory if the repository belongs to another cluster, and Corrupt if a
-    table file is corrupt on the node or reads back differently from the repository."""
+    table file is corrupt on the node or reads back differently from the repository.
+
+    With `intact`, a table file is reused only after every byte of it was checked. The set collects the paths
+    that are known to be intact, so that the next call does not read them again.
+    """
     manifest = manifest_format.decode(source.manifest, "the manifest of the node")
     check_owner(repository, manifest)
     repository.backend.probe(repair=True)
@@ -53,7 +62,7 @@ def create(
     begun = f"{manifest.snapshot_id}.{repository.token.hex()}"
     tables = [names.table_name(ref.digest) for ref in manifest.tables]
     repository.write_record(BEGUN, begun, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables})
-    work = _Work(repository, source, manifest, progress)
+    work = _Work(repository, source, manifest, progress, intact)
     work.copy_tables()
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.copy_marked()
@@ -100,7 +109,12 @@ class _Work:
     """One backup in progress."""
 
     def __init__(
-        self, repository: RepositoryFiles, source: Source, manifest: Manifest, progress: Progress | None
+        self,
+        repository: RepositoryFiles,
+        source: Source,
+        manifest: Manifest,
+        progress: Progress | None,
+        intact: set[str] | None,
     ) -> None:
         self.directory = f"{names.SNAPSHOTS}/{manifest.snapshot_id}"
         self.moved = 0
@@ -109,6 +123,7 @@ class _Work:
         self._source = source
         self._manifest = manifest
         self._progress = progress
+        self._intact = intact
         self._expected = 0
 
     def copy_tables(self) -> None:
@@ -116,7 +131,7 @@ class _Work:
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
         may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
-        there = _find(repository, self._manifest.tables, marked.paths) if may_reuse else {}
+        there = _find(repository, self._manifest.tables, marked.paths, self._intact) if may_reuse else {}
         missing = [ref for ref in self._manifest.tables if ref not in there]
         self._expected = sum(self._size(ref) for ref in missing)
         self.size = self._expected + sum(
@@ -150,6 +165,7 @@ class _Work:
             return
         try:
             backend.link(path, f"{self.directory}/{name}")
+            self._note_intact(f"{self.directory}/{name}")
         except FileExistsError:
             return  # another writer of this backup was faster
         except FileNotFoundError:  # it has expired meanwhile
@@ -158,6 +174,11 @@ class _Work:
     def _copy(self, ref: TableRef, directory: str) -> None:
         name = names.table_name(ref.digest)
         copy_table(self._source.files, name, ref, self._repository, f"{directory}/{name}", self._count)
+        self._note_intact(f"{directory}/{name}")
+
+    def _note_intact(self, path: str) -> None:
+        if self._intact is not None:
+            self._intact.add(path)
 
     def _count(self, size: int) -> None:
         self.moved += size
@@ -173,7 +194,7 @@ class _Work:
 
 
 def _find(
-    repository: RepositoryFiles, refs: Iterable[TableRef], marked: frozenset[str]
+    repository: RepositoryFiles, refs: Iterable[TableRef], marked: frozenset[str], intact: set[str] | None
 ) -> dict[TableRef, str]:
     """The paths of the table files that can be reused. Each is opened, and one that is truncated, foreign,
     unreadable or in cold storage is uploaded again."""
@@ -184,8 +205,11 @@ def _find(
             ref, path = wanted.get(name), f"{directory}/{name}"
             if ref is None or ref in found or path in marked:
                 continue
-            if _is_table(repository.files, f"{repository.location}/{path}", ref):
+            check = intact is not None and path not in intact
+            if _is_table(repository.files, f"{repository.location}/{path}", ref, check=check):
                 found[ref] = path
+                if intact is not None:
+                    intact.add(path)
         if len(found) == len(wanted):
             break
     return found
@@ -199,9 +223,11 @@ def _directories(repository: RepositoryFiles) -> list[str]:
     return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(backups, reverse=True)]
 
 
-def _is_table(files: Files, path: str, ref: TableRef) -> bool:
+def _is_table(files: Files, path: str, ref: TableRef, *, check: bool) -> bool:
     try:
-        Table(files, path, ref)
+        table = Table(files, path, ref)
+        if check:
+            table.check()
     except (ColdObject, Corrupt, FileNotFoundError, PermissionError):
         return False
     return posixpath.basename(path) == names.table_name(ref.digest)

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import shutil
+import time
 
 import pytest
 
 import neumann.sync
 from neumann import Repository
+from neumann.backends.router import Backends
+from neumann.backup.copy import copy
+from neumann.backup.integrity import read_backup
+from neumann.backup.repository import RepositoryFiles
+from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, WrongHistory
+from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
 from tests.backup.months import Months, files_in
 
 
@@ -61,3 +68,27 @@ def test_a_link_to_the_source_is_not_a_copy(tmp_path):
     with pytest.raises(BadInput):
         source.copy_to(tmp_path / "link")
     assert not source.list().copies
+
+
+def corrupt(path):
+    data = bytearray(path.read_bytes())
+    data[20] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_corrupt_table_file_at_the_target_is_not_reused(tmp_path, offsite, has_links):
+    storage, backends = Storage(), Backends(RealDisk())
+    backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
+    source = RepositoryFiles(backends, backed_up(tmp_path, "a", "k").location, b"s")
+    target = RepositoryFiles(backends, str(offsite) if has_links else "s3://memory/repo", b"t")
+    copy(source, target, time.time_ns)
+    [table] = target.find("latest").tables
+    if has_links:
+        corrupt(next(offsite.rglob(table)))
+    else:
+        storage.corrupt(f"tables/{table}", 20)
+    backed_up(tmp_path, "a", "l")
+    assert copy(source, target, time.time_ns).ok
+    assert table in target.find("latest").tables
+    assert read_backup(target, target.find("latest")).rows == 2
