@@ -17,15 +17,18 @@ from typing import NamedTuple
 
 from neumann.archive.push import push
 from neumann.backup import create, inventory
-from neumann.backup.checks import READ, Check, read_checks, write_check
+from neumann.backup.checks import READ, Check, read_checks, verified, write_check
 from neumann.backup.extent import note_log
 from neumann.backup.known_log import open_log
+from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
 from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
+from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import (
     BadInput,
+    ColdObject,
     Corrupt,
     FormatTooNew,
     NeumannError,
@@ -42,13 +45,15 @@ from neumann.progress import Progress
 from neumann.recovery.catalog import Catalog
 from neumann.snapshot.publish import table_path
 from neumann.snapshot.segment_file import intact_frames
+from neumann.store.table_reader import Table
 
 
 class CopyResult(NamedTuple):
     """What a copy transferred to `location`: backups by id, and log files by name.
 
     `newest_backup` is the id of the newest backup that both repositories now have, or "". `problems` has an
-    error for each backup or log file that is corrupt or incomplete at the source, and was not copied.
+    error for each backup or log file that is corrupt or incomplete at the source, and was not copied, and for
+    each one that is known to be corrupt at the target, and was not replaced.
     """
 
     location: str
@@ -85,12 +90,18 @@ def copy(
     held = target.backups(with_records=False)
     _check_owner(source, backups, target, held)
     present = {backup.id for backup in held if backup.is_complete}
-    present &= {check.backup for check in read_checks(target)}  # a killed copy has not written its check
+    lost = read_losses(target)
+    passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
+    present = {name for name in present if passed.get(name)}  # a killed copy has not written its check
     skipped = present | inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id not in skipped}
     intact: set[str] = set()
-    work = {name: partial(_copy_backup, source, target, one, clock, intact) for name, one in missing.items()}
+    work = {
+        name: partial(_copy_backup, source, target, one, clock, intact, has_failed=not passed.get(name, True))
+        for name, one in missing.items()
+    }
     work |= {name: partial(_copy_log, source, target, name) for name in _missing_log(source, target, listed)}
+    work |= {name: partial(_copy_lost_log, source, target, name) for name in lost.segments if name in listed}
     work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
     work |= {
         name: partial(_copy_marker, source, target, name) for name in listed if names.parse_retired(name)
@@ -193,6 +204,16 @@ def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> in
     return push(source.files, path, target.folder(names.WAL), create=is_history).bytes
 
 
+def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    """A segment that a check of the target has reported. If it is still corrupt, the other files are copied
+    nevertheless."""
+    try:
+        pushed = push(source.files, f"{source.location}/{names.WAL}/{name}", target.folder(names.WAL))
+    except RefusedByState as error:
+        raise Corrupt(error.message, remedy="move it away, and copy again") from error
+    return None if pushed.did == "there" else pushed.bytes
+
+
 def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
     path = f"{names.WAL}/{name}"
     if target.read(path) is not None or (data := source.read(path)) is None:
@@ -249,15 +270,34 @@ def _copy_backup(
     backup: Backup,
     clock: Callable[[], int],
     intact: set[str],
+    *,
+    has_failed: bool,
 ) -> int | None:
     """Return the number of bytes moved. Every byte is checked, so the target records the backup as
-    verified."""
+    verified. One that `has_failed` a check there must pass a check of its rows instead."""
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
+    _remove_corrupt_tables(target, backup)
     made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
+    if has_failed:
+        for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
+            raise problem
+        return made.moved_bytes
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
     return made.moved_bytes
+
+
+def _remove_corrupt_tables(target: RepositoryFiles, backup: Backup) -> None:
+    """A file in the backup's own directory would hide an intact one that `create` finds elsewhere."""
+    folder = f"{names.SNAPSHOTS}/{backup.id}"
+    for name in backup.tables.intersection(target.files.list(f"{target.location}/{folder}")):
+        try:
+            Table(target.files, f"{target.location}/{folder}/{name}", None).check()
+        except (ColdObject, FileNotFoundError):
+            continue
+        except Corrupt:
+            target.remove(f"{folder}/{name}")
 
 
 def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: set[str]) -> None:

@@ -14,9 +14,10 @@ from neumann.backup.copy import copy
 from neumann.backup.integrity import read_backup
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput, WrongHistory
+from neumann.errors import BadInput, Corrupt, WrongHistory
 from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
 from tests.backup.months import Months, files_in
+from tests.recovery.world import segment_files
 
 
 def backed_up(tmp_path, name, *keys):
@@ -27,6 +28,11 @@ def backed_up(tmp_path, name, *keys):
             db.put("t", key, name)
             db.backup(tmp_path / name)
     return Repository(tmp_path / name)
+
+
+@pytest.fixture(autouse=True)
+def no_recheck_pause(monkeypatch):
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0)
 
 
 @pytest.fixture
@@ -92,3 +98,37 @@ def test_a_corrupt_table_file_at_the_target_is_not_reused(tmp_path, offsite, has
     assert copy(source, target, time.time_ns).ok
     assert table in target.find("latest").tables
     assert read_backup(target, target.find("latest")).rows == 2
+
+
+@pytest.mark.parametrize("backup", [0, 1], ids=["older", "newest"])
+def test_a_backup_that_was_found_corrupt_at_the_target_is_copied_again(tmp_path, offsite, backup):
+    source, target = backed_up(tmp_path, "a", "k", "l"), Repository(offsite)
+    copied = source.copy_to(target).backups
+    [name] = [path.name for path in (offsite / "snapshots" / copied[0]).glob("*.table")]
+    path = offsite / "snapshots" / copied[backup] / name
+    data = path.read_bytes()
+    path.unlink()  # the other backup keeps an intact file
+    path.write_bytes(data)
+    corrupt(path)
+    assert not target.verify().ok
+    done = source.copy_to(target)
+    assert done.ok and done.backups == (copied[backup],) and path.read_bytes() == data
+    assert all(one.verified for one in target.list().backups)
+    assert not source.copy_to(target).backups
+
+
+def test_a_segment_that_was_found_corrupt_at_the_target_fails_the_copy(tmp_path, offsite):
+    months = Months(tmp_path / "cluster")
+    months.pass_days(2)
+    source, target = Repository(months.path), Repository(offsite)
+    source.copy_to(target)
+    corrupt(segment := segment_files(f"{offsite}/wal")[1])
+    assert not target.verify().ok
+    months.pass_days(1)
+    done = source.copy_to(target)
+    assert [type(error) for error in done.problems] == [Corrupt]
+    assert files_in(offsite) == files_in(months.path)
+    segment.unlink()
+    assert source.copy_to(target).log_files == (segment.name,)
+    again = source.copy_to(target)
+    assert again.ok and not again.log_files and target.verify().ok
