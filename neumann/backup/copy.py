@@ -13,6 +13,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Iterable
 from functools import partial
+from shlex import quote
 from typing import NamedTuple
 
 from neumann.archive.push import push
@@ -38,6 +39,7 @@ from neumann.errors import (
 )
 from neumann.format import names
 from neumann.format.checksum import digest
+from neumann.format.ids import Timeline
 from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
@@ -53,7 +55,8 @@ class CopyResult(NamedTuple):
 
     `newest_backup` is the id of the newest backup that both repositories now have, or "". `problems` has an
     error for each backup or log file that is corrupt or incomplete at the source, and was not copied, and for
-    each one that is known to be corrupt at the target, and was not replaced.
+    each one that is known to be corrupt at the target, and was not replaced. So has a timeline that is
+    retired only at the target.
     """
 
     location: str
@@ -88,7 +91,8 @@ def copy(
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
     held = target.backups(with_records=False)
-    _check_owner(source, backups, target, held)
+    here, there = _catalog(source, backups), _catalog(target, held)
+    _check_owner(here, backups, there, held, target.location)
     present = {backup.id for backup in held if backup.is_complete}
     lost = read_losses(target)
     passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
@@ -125,6 +129,8 @@ def copy(
     if log_files and not problems:
         _remove_sealed_parts(target, parts, log_files)
         note_log(target)
+    for timeline in sorted((there.retired & here.histories.keys()) - here.retired):
+        problems.append(_retired_only_there(source, target, timeline))
     newest = next((backup.id for backup in backups if backup.id in present), "")
     record = {
         "place": target.location,
@@ -142,14 +148,14 @@ def _resolved(location: str) -> str:
 
 
 def _check_owner(
-    source: RepositoryFiles, backups: list[Backup], target: RepositoryFiles, held: list[Backup]
+    here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], location: str
 ) -> None:
     """WrongHistory if the target has files of another cluster, or another backup under one of these ids."""
     remedy = "give each cluster its own repository"
-    own = _catalog(source, backups).cluster_ids()
-    if own and (others := _catalog(target, held).cluster_ids() - own):
+    own = here.cluster_ids()
+    if own and (others := there.cluster_ids() - own):
         raise WrongHistory(
-            f"{target.location} has files of cluster {min(others).hex()}, not of {min(own).hex()}",
+            f"{location} has files of cluster {min(others).hex()}, not of {min(own).hex()}",
             remedy=remedy,
         )
     digests = {one.id: layout_digest(one.manifest) for one in backups if one.manifest is not None}
@@ -164,6 +170,16 @@ def _catalog(repository: RepositoryFiles, backups: list[Backup]) -> Catalog:
         if backup.manifest is not None:
             catalog.add_history(backup.manifest.history)
     return catalog
+
+
+def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
+    """`latest` skips that timeline at the target, and its files expire. Only an operator knows which of the
+    two repositories is right."""
+    return WrongHistory(
+        f"timeline {timeline} is retired in {target.location}, but not in {source.location}",
+        remedy=f"retire it in both, or run: neumann-admin timeline-retire --repo {quote(target.location)} "
+        f"--undo {timeline}",
+    )
 
 
 def _has_expired(source: RepositoryFiles, name: str) -> bool:

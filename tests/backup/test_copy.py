@@ -10,6 +10,7 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.backends.router import Backends
+from neumann.backup import retire
 from neumann.backup.copy import copy
 from neumann.backup.integrity import read_backup
 from neumann.backup.repository import RepositoryFiles
@@ -132,3 +133,17 @@ def test_a_segment_that_was_found_corrupt_at_the_target_fails_the_copy(tmp_path,
     assert source.copy_to(target).log_files == (segment.name,)
     again = source.copy_to(target)
     assert again.ok and not again.log_files and target.verify().ok
+
+
+def test_a_timeline_that_is_retired_only_at_the_target_fails_the_copy(tmp_path, offsite):
+    months = Months(tmp_path / "cluster")
+    months.pass_days(1)
+    months.restore(months.cluster.archived_end.last)
+    months.pass_days(1)
+    source, timeline = Repository(months.path), str(months.cluster.manifest.history.timeline)
+    retire.retire(months.repository(), timeline, 0)
+    assert source.copy_to(offsite).ok
+    retire.reinstate(months.repository(), timeline)
+    assert [type(error) for error in source.copy_to(offsite).problems] == [WrongHistory]
+    retire.reinstate(months.repository(offsite), timeline)
+    assert source.copy_to(offsite).ok
