@@ -142,7 +142,9 @@ class Keyring:
 
     def change(self, new_key_file: str) -> None:
         """Wrap the data key with another key. If this is interrupted, either key opens the repository."""
-        new = read_key_file(new_key_file)[0]
+        new, *others = set(read_key_file(new_key_file))
+        if others:  # one of them is usually the old key, which the operator discards next
+            raise BadInput(f"{new_key_file} holds several keys", remedy="name a file with only the new key")
         if self._known is None:
             raise NotFound(f"{self._storage.location} is empty", remedy="use the new key from the start")
         for name in COPIES:

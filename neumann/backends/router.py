@@ -77,7 +77,7 @@ class Backends:
         return self.backend(location)
 
     def change_key(self, location: str, key_file: str, new_key_file: str) -> None:
-        """Make a repository open with the first key in `new_key_file` instead of the current one."""
+        """Make a repository open with the only key in `new_key_file` instead of the current one."""
         from neumann.backends.keys import Keyring
 
         location = normalize(location)

@@ -202,6 +202,15 @@ def test_a_key_change_rewrites_no_data_and_survives_an_interruption(storage, key
         opened(storage, key_file)
 
 
+def test_a_key_change_to_a_file_with_several_keys_is_refused(storage, key_file, other_key, tmp_path):
+    both = tmp_path / "both"
+    both.write_text(Path(key_file).read_text() + Path(other_key).read_text())
+    opened(storage, key_file).create("wal/a", b"data")
+    with pytest.raises(BadInput):
+        process(storage).change_key(LOCATION, str(both), str(both))
+    assert opened(storage, key_file).read("wal/a").data == b"data"
+
+
 def test_a_cold_object_is_named_as_it_is_stored(storage, key_file):
     backends = process(storage)
     backends.repository(LOCATION, key_file).create("wal/a", b"data")
