@@ -180,7 +180,7 @@ class Repository:
         the defaults of `[backup] keep_full_days` and `keep_min`.
         """
         for name, value in (("keep_days", keep_days), ("keep_min", keep_min)):
-            if value is not None and value < 1:
+            if value is not None and not value >= 1:  # also NaN
                 raise BadInput(f"{name} must be at least 1, not {value}")
         keep = Keep.of(BackupConfig(), keep_days, keep_min)
         with opened(self.location, self._key_file) as (env, files):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from neumann import Repository
 from neumann.backup import create, guard, inventory, manage
 from neumann.backup.checks import READ, Check, write_check
 from neumann.backup.copy import copy
@@ -244,3 +245,9 @@ def test_a_shared_table_file_that_is_marked_during_a_backup_gets_a_copy(months, 
     taken = create.create(repository, months.same_rows(newest.id), T0).manifest.snapshot_id
     repository.backend.remove_all(f"tables/{name}" for name in newest.tables)
     assert repository.find(taken).is_complete
+
+
+def test_a_limit_that_is_not_a_number_marks_nothing(months):
+    with pytest.raises(BadInput):
+        Repository(months.path).expire(confirm=True, keep_days=float("nan"))
+    assert not months.repository().record_names(MARKED)
