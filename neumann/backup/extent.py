@@ -18,10 +18,15 @@ _Extents = dict[str, list[str]]
 _REMEDY = "copy it back from a node or another repository; `wal-list` shows what can be restored without it"
 
 
-def note_log(repository: RepositoryFiles) -> None:
-    """Remember the log that is there now."""
-    listed = repository.files.list(f"{repository.location}/{names.WAL}")
-    repository.write_record(LOG, EXTENT, _extents(listed))
+def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
+    """Remember the log that is there now. An end that was lost stays recorded until a check has reported it,
+    and the log `is_checked`."""
+    ends = _extents(repository.files.list(f"{repository.location}/{names.WAL}"))
+    known: _Extents = {} if is_checked else repository.read_cache(LOG, EXTENT)
+    for timeline, recorded in known.items():
+        both = [*recorded, *ends.get(timeline, ())]
+        ends[timeline] = [min(both), max(both)]
+    repository.write_record(LOG, EXTENT, ends)
 
 
 def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:

@@ -346,7 +346,7 @@ def _out_of_scope(scope: Scope, cluster: ClusterView) -> Iterator[str]:
 def _record(repository: RepositoryFiles, scope: Scope, report: Verification, now_ns: int) -> None:
     """Store the result, where `backup-list`, retention and the cluster's status find it."""
     if report.ok and scope.log:
-        note_log(repository)
+        note_log(repository, is_checked=True)
     if (backup := report.backup) is not None:
         drill, published = report.drill, backup.published
         check = Check(

@@ -18,7 +18,7 @@ from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
 from neumann.config import BackupConfig
-from neumann.errors import BadInput, Corrupt, RefusedByState
+from neumann.errors import ArchiveGap, BadInput, Corrupt, RefusedByState
 from neumann.snapshot.segment_file import intact_frames
 from tests.backends import memory
 from tests.backup.months import DAY, Months, files_in, in_memory
@@ -251,3 +251,14 @@ def test_a_limit_that_is_not_a_number_marks_nothing(months):
     with pytest.raises(BadInput):
         Repository(months.path).expire(confirm=True, keep_days=float("nan"))
     assert not months.repository().record_names(MARKED)
+
+
+def test_new_files_do_not_hide_the_loss_of_the_first_segment(months, offsite, monkeypatch):
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0)
+    for path in (months.path, offsite.location):
+        segment_files(f"{path}/wal")[0].unlink()
+    months.pass_days(1)
+    assert copy(months.repository(), offsite, lambda: T0).log_files  # it notes the log as a backup does
+    checked = Repository(offsite.location)
+    assert [type(error) for error in checked.verify().problems] == [ArchiveGap]
+    assert checked.verify().ok
