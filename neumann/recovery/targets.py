@@ -18,8 +18,14 @@ _TIME = re.compile(
     r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?|([A-Za-z][\w/+-]*))?"
 )
 _EPOCH = re.compile(r"@?(\d{9,10})(?:[.,](\d{1,9}))?")
-_MAIL = re.compile(r"[A-Z][a-z]{2},? .*(\b(UTC|GMT)\b|[+-]\d{4}\b).*")
-"""As `date -u` and `date -R` print it."""
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH = rf"(?ai:({'|'.join(_MONTHS)})[a-z]*)"
+_WITH_WEEKDAY = re.compile(
+    rf"[A-Z][a-z][a-z],? (?:(\d\d?)[ -]{_MONTH}|{_MONTH} (\d\d?)),?(?:[ -](\d\d|\d\d\d\d),?)?"
+    r" (\d\d?)(:\d\d(?::\d\d)?)(?: ([AP]M))?(?: (\d{4}))?"
+    r" (?:UTC|GMT|(?:UTC|GMT)?([+-]\d\d:?\d\d)(?: [A-Z]{3,5})?)(?: (\d{4}))?(?: \(.*\))?"
+)
+"""As `date -u`, `date -R`, `git log` and JavaScript print it. The year has one of three positions."""
 _AGO = re.compile(
     r"([0-9]{1,9}) *(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?) +ago", re.IGNORECASE
 )
@@ -98,12 +104,7 @@ def parse_time(text: str, now_ns: int = 0) -> int:
         return max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
     if (epoch := _EPOCH.fullmatch(text)) is not None:
         return int(epoch[1]) * NS_PER_S + _fraction_ns(epoch[2])
-    if _MAIL.fullmatch(text):
-        from email.utils import mktime_tz, parsedate_tz  # few need it, and it loads `socket`
-
-        if (parsed := parsedate_tz(text)) is not None:
-            return mktime_tz(parsed) * NS_PER_S
-    match = _TIME.fullmatch(text)
+    match = _TIME.fullmatch(_as_iso(text) or text)
     if match is None:
         raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
     year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()
@@ -123,6 +124,23 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     if seconds < 0:
         raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)
     return seconds * NS_PER_S + _fraction_ns(fraction)
+
+
+def _as_iso(text: str) -> str:
+    """A time that starts with a weekday, rewritten as ISO 8601; "" for any other text."""
+    if (match := _WITH_WEEKDAY.fullmatch(" ".join(text.split()))) is None:
+        return ""
+    day, month, month_first, day_second, year, hour, rest, half, year_second, offset, year_last = (
+        match.groups()
+    )
+    years, hours = [one for one in (year, year_second, year_last) if one], int(hour)
+    if len(years) != 1 or (half and not 1 <= hours <= 12):
+        return ""
+    if half:
+        hours = hours % 12 + (12 if half == "PM" else 0)
+    year = years[0] if len(years[0]) == 4 else f"20{years[0]}"
+    month_number = _MONTHS.index((month or month_first).lower()) + 1
+    return f"{year}-{month_number:02}-{int(day or day_second):02}T{hours:02}{rest}{offset or 'Z'}"
 
 
 def _fraction_ns(digits: str | None) -> int:

@@ -11,6 +11,7 @@ from neumann.format.times import time_text
 from neumann.recovery.targets import Target, TargetKind, parse_target, parse_time
 
 HALF_PAST_TEN = 1_705_314_600_000_000_000
+HOUR = 3600 * 10**9
 
 
 @pytest.mark.parametrize(
@@ -35,6 +36,15 @@ HALF_PAST_TEN = 1_705_314_600_000_000_000
         ("@1705314600.000000001", HALF_PAST_TEN + 1),
         ("Mon Jan 15 10:30:00 UTC 2024", HALF_PAST_TEN),
         ("Mon, 15 Jan 2024 11:30:00 +0100", HALF_PAST_TEN),
+        ("Mon, 15 Jan 24 11:30 +0100 (CET)", HALF_PAST_TEN),
+        ("Mon, 15-Jan-2024 10:30:00 GMT", HALF_PAST_TEN),
+        ("Mon Jan 15 11:30:00 2024 +0100", HALF_PAST_TEN),
+        ("Fri Jan  5 10:30:00 UTC 2024", HALF_PAST_TEN - 240 * HOUR),
+        ("Mon 15 Jan 2024 10:30:00 AM UTC", HALF_PAST_TEN),
+        ("Mon 15 Jan 2024 10:30:00 PM UTC", HALF_PAST_TEN + 12 * HOUR),
+        ("Mon 15 Jan 2024 12:30:00 AM UTC", HALF_PAST_TEN - 10 * HOUR),
+        ("Mon Jan 15 12:30:00 PM UTC 2024", HALF_PAST_TEN + 2 * HOUR),
+        ("Mon Jan 15 2024 11:30:00 GMT+0100 (Central European Standard Time)", HALF_PAST_TEN),
     ],
 )
 def test_times(text: str, time_ns: int) -> None:
@@ -72,6 +82,13 @@ def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
         "1900-01-01T00:00:00Z",
         "Mon Jan 15 10:30:00 2024",
         "2024-01-15T10:30:00+25:00",
+        "Sat, 31 Feb 2024 10:30:00 +0000",
+        "Mon, 15 Jan 2024 25:61:00 +0000",
+        "Mon, 15 Jan 2024 13:30:00 PM UTC",
+        "Mon, 15 Jam 2024 10:30:00 UTC",
+        "Mon, 15 Jan 2024 10:30:00 UTC+2",
+        "Mon, 15 Jan 10:30:00 UTC",
+        "Mon, 15 Jan 1900 10:30:00 UTC",
         "12345",
         "1705314600123",
     ],
