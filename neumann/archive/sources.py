@@ -33,12 +33,19 @@ def directory(files: Files, name: str, what: str) -> str:
 
 
 def tail(files: Files, name: str) -> str:
-    """The log directory of a stopped node, found from itself or from the data directory; "" for none."""
+    """The log directory of a stopped node, found from itself or from the data directory; "" for none.
+    NotFound if it has no segment."""
     if not name:
         return ""
     root = directory(files, name, "--include-tail")
     below = f"{root}/{names.RAFT}/{names.WAL}"
-    return below if files.exists(below) else root
+    found = below if files.exists(below) else root
+    if not any(map(names.parse_segment, files.list(found))):
+        raise NotFound(
+            f"--include-tail {found} has no log segments",
+            remedy="name a data directory or its raft/wal; omit the option if that node has lost its log",
+        )
+    return found
 
 
 def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str = "") -> Source:

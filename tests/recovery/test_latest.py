@@ -59,9 +59,17 @@ def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> N
     plan = plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
     assert plan.path.cut.index == cluster.log.last.index
     assert any("holds no log" in note for note in plan.notes)
-    (tmp_path / "none").mkdir()
+    segment_files(cluster.paths.wal)[-1].unlink()
+    segment_files(cluster.paths.wal)[-1].unlink()
     with pytest.raises(NotFound, match="holds no log"):
-        plan_restore(make_env(DISK), replace(wanted, include_tail=f"{tmp_path}/none"))
+        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+
+
+def test_a_tail_without_segments_is_refused(tmp_path: Path) -> None:
+    """Bug: a wrong directory counted as an empty log, and the restore left out the node's writes."""
+    cluster, _, wanted = repository(tmp_path)
+    with pytest.raises(NotFound):
+        plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.paths.raft))
 
 
 def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
