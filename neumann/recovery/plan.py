@@ -173,6 +173,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     notes: list[str] = []
     snapshots, unused = snapshots_in(files, source.snapshot_directory)
     notes += unused
+    has_snapshots = bool(snapshots)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if not request.repository_alone:
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
@@ -188,7 +189,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
         _refuse_slow_clock(catalog, env.clock.wall_ns())
     path = path._replace(seen=path.seen | seen_on_disk(disk, Paths(request.data_dir)))
     if catalog.is_empty:
-        notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path)
+        notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path, has_snapshots)
     notes += [f"not used: {error.message}" for error in path.rejected]
     if request.protect and request.protect == request.repo and not request.as_new_cluster:
         notes.append(
@@ -317,13 +318,15 @@ def _existing_parent(env: Env, path: str) -> str:
     return path
 
 
-def _notes_on_missing_log(directory: str, path: RecoveryPath) -> list[str]:
-    """For an archive without a log, of a cluster that archived its log. `latest` means the end of that log:
-    NotFound, unless a node's own log supplies entries."""
+def _notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool) -> list[str]:
+    """For a source without a log, if the cluster archived its log or the source has no snapshots either.
+    `latest` means the end of that log: NotFound, unless a node's own log supplies entries."""
     manifest, is_nothing = path.snapshot.manifest, not path.snapshot.directory
-    if path.target.kind is not TargetKind.LATEST or not (manifest.archiving.on or is_nothing):
+    if path.target.kind is not TargetKind.LATEST:
         return []
-    what = describe_lost_log(directory, "" if is_nothing else manifest.snapshot_id)
+    if has_snapshots and not (manifest.archiving.on or is_nothing):
+        return []
+    what = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
     if path.parts:
         return [f"{what}: what is in no node's own log is not restored"]
     alone = "" if is_nothing else f" --until-index {path.cut.index} takes the snapshot alone"

@@ -83,6 +83,23 @@ def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
     assert plan.path.cut.index == manifest.point.index and not plan.notes
 
 
+def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -> None:
+    """Bug: with wal-receive, manifests say that archiving is off. If its directory was not mounted, `latest`
+    was the node's own last snapshot."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.manifest = cluster.manifest._replace(archiving=cluster.manifest.archiving._replace(on=False))
+    at = cluster.snapshot().point.index
+    cluster.put("a", 1)
+    (tmp_path / "unmounted").mkdir()
+    wanted = replace(request(LATEST, cluster), wal_dir=f"{tmp_path}/unmounted")
+    with pytest.raises(NotFound):
+        plan_restore(make_env(DISK), wanted)
+    by_index = replace(wanted, target=parse_target(until_index=at))
+    assert plan_restore(make_env(DISK), by_index).path.cut.index == at
+    with_tail = replace(wanted, include_tail=cluster.root)
+    assert plan_restore(make_env(DISK), with_tail).path.cut.index == cluster.log.last.index
+
+
 def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     """Bug: after a disaster, a node's own log may have the only copy of the writes since the last archived
     segment. It went to aside/ without a note. Only an operator who knew --include-tail could use it."""
