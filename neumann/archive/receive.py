@@ -152,8 +152,8 @@ class Parts:
         return len(self._held)
 
     def resume(self) -> None:
-        """Find the end of what is there: after the newest segment, or in its part. ArchiveGap if the log does
-        not reach back to it."""
+        """Find the end of what is there: after the newest sealed segment, or in a part. ArchiveGap if the
+        log does not reach back to it."""
         base, segments, parts = self.last, [], []
         for name in self._target.list():
             if (found := names.parse_segment(name)) is not None and found[0] == self._timeline:
@@ -162,13 +162,13 @@ class Parts:
                 continue  # a stopping node gave it to archive_command, and it never changes
             if (found := names.parse_part(name)) is not None and found[0] == self._timeline:
                 parts.append((found[1], name))
-        if segments:
-            self.last = self._end_of(max(segments)[1])
+        end = next(filter(None, (self._end_of(name) for _, name in sorted(segments, reverse=True))), None)
+        self.last = end or base
         waiting = self._closer.waiting if self._closer is not None else []
         closing = [one for one in waiting if one.last.index > self.last.index]
         if closing:
             self.last = closing[-1].last
-        has_end, is_intact = bool(segments or closing), True
+        has_end, is_intact = bool(end or closing), True
         kept = {part for one in closing for part in one.parts}
         for first, name in sorted(parts):
             if name in kept:
@@ -226,10 +226,15 @@ class Parts:
         self._held.clear()
         self._parts.clear()
 
-    def _end_of(self, name: str) -> LogPoint:
+    def _end_of(self, name: str) -> LogPoint | None:
+        """Where to resume after this segment. If it is not sealed, archive_command may still be copying it,
+        so it is received from its start. None if not even its header is there yet."""
         held = self._target.read(name)
         assert held is not None, f"{name} was listed"
-        return intact_frames(held.data, f"{self._target.location}/{name}").last
+        if len(held.data) < SEGMENT_HEADER_BYTES:
+            return None
+        found = intact_frames(held.data, f"{self._target.location}/{name}")
+        return found.last if found.sealed else found.header.previous
 
     def _take_up(self, name: str) -> bool:
         """Continue a part: keep its whole frames, and ask for the rest again. What is kept is written again,

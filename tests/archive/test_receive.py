@@ -419,6 +419,32 @@ def frames_of_log(count: int) -> list[Frame]:
     return frames
 
 
+@pytest.mark.parametrize("sealed", [0, 20])
+@pytest.mark.parametrize("copied_bytes", [0, 30, 64, 3000])
+def test_a_half_copied_segment_is_not_the_end_of_the_archive(
+    tmp_path: Path, sealed: int, copied_bytes: int
+) -> None:
+    """Bug: beside `cp %p DIR/%f`, a receiver resumed inside the copy. It deleted its own longer part, and
+    stored the rest as an overlapping segment."""
+    frames = frames_of_log(sealed + 21)
+    write_history(DISK, str(tmp_path), HISTORY)
+
+    def resumed() -> Parts:
+        parts = Parts(
+            DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
+        )
+        parts.resume()
+        return parts
+
+    resumed().accept(frames[: sealed + 10])
+    (part,) = tmp_path.glob("*.part")
+    part.with_suffix("").write_bytes(part.read_bytes()[:copied_bytes])
+    parts = resumed()
+    assert parts.last.index == sealed + 10 and part.exists()
+    parts.accept(frames[parts.last.index :])
+    assert archived_end(tmp_path) == len(frames)
+
+
 def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
     """Two receivers write the same log to one place, each as fast as it likes, and are killed now and then.
     Whatever one of them has written is there from then on."""
