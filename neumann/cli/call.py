@@ -220,8 +220,22 @@ _NODE_DIR = click.option(
 """For commands without a --data-dir of their own."""
 
 
+_PATHS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
+"""The metavars of paths and locations."""
+_EMPTY_MEANS_NONE = frozenset({"--encryption-key-file", "--target-key-file"})
+
+
+def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
+    """An empty path is usually an unset shell variable, and must not select the default."""
+    name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
+    is_path = (param.metavar in _PATHS or name == "--snapshot") and name not in _EMPTY_MEANS_NONE
+    is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
+    if is_path and is_given and ctx.params[param.name or ""] == "" and not ctx.resilient_parsing:
+        raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")
+
+
 class _Verb(click.Command):
-    """A command for which `-5` is a value and no option."""
+    """A command for which `-5` is a value and no option, and an empty path is an error."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         before = ["", *args]
@@ -241,6 +255,8 @@ class _Verb(click.Command):
                 ctx.params[name] = value.removeprefix(_KEPT)
             elif isinstance(value, tuple):
                 ctx.params[name] = tuple(str(one).removeprefix(_KEPT) for one in value)
+        for param in self.params:
+            _refuse_empty(ctx, param)
         return rest
 
 

@@ -20,6 +20,8 @@ DEFAULT_PATH = "/etc/neumann/config.toml"
 
 def config_path(path: str | None) -> str | None:
     """The file to read: `path`, NEUMANN_CONFIG, or the default one if it exists."""
+    if path == "":
+        raise ConfigError("--config is empty", remedy="is a shell variable unset?")
     return (
         path or os.environ.get("NEUMANN_CONFIG") or (DEFAULT_PATH if os.path.exists(DEFAULT_PATH) else None)
     )

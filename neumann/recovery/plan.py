@@ -18,6 +18,7 @@ from neumann.backends.router import parallel_reads
 from neumann.env.interfaces import Disk, Env, Files
 from neumann.errors import (
     ArchiveGap,
+    BadInput,
     BeyondArchive,
     Corrupt,
     DiskFull,
@@ -82,6 +83,13 @@ class Request:
     """`[backup] protect` of the node that is restored."""
     known: Sequence[KnownSegment] = field(default=(), repr=False)
     """What a cache says about the archive's segments."""
+
+    def __post_init__(self) -> None:
+        if self.to and not self.to.startswith("/"):
+            raise BadInput(
+                f"--to {self.to} names a remote location, and a restore needs a local directory",
+                remedy="start a relative path that contains a colon with ./",
+            )
 
     @property
     def root(self) -> str:

@@ -17,7 +17,7 @@ from neumann.format.ids import Member as IdsMember
 from neumann.format.names import Paths
 from neumann.node.startup import look
 from neumann.store.manifests import load_newest, write_manifest
-from tests.cli.conftest import Admin, files, find, flip
+from tests.cli.conftest import Admin, files, find, flip, run_admin
 
 # --- inspect ------------------------------------------------------------------------------------------
 
@@ -128,6 +128,32 @@ def test_a_restore_to_a_point_and_again(admin: Admin, archive: Path, tmp_path: P
     again = admin(*words, *place)
     assert again.out.startswith("already restored")
     assert admin("aside-list", "--data-dir", target).out == "nothing is set aside\n"
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "restore --wal-dir ARCHIVE --until latest --to=",
+        "restore --wal-dir ARCHIVE --until latest --as-new-cluster --data-dir=",
+        "restore --wal-dir ARCHIVE --until latest --repo=",
+        "restore --wal-dir ARCHIVE --until latest --include-tail=",
+        "restore --wal-dir ARCHIVE --until latest --snapshot-dir=",
+        "restore --wal-dir ARCHIVE --until latest --data-dir DATA --config=",
+        "restore --wal-dir ARCHIVE --until latest --to restored-2024-01-15T10:30",
+        "init-cluster --bootstrap --new-timeline --snapshot=",
+        "rejoin --data-dir=",
+    ],
+)
+def test_an_empty_or_remote_path_redirects_nothing(
+    archive: Path, data: Path, monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    """Bug: with an unset shell variable, a command replaced the state of the configured node."""
+    monkeypatch.chdir(data)
+    before = files(data)
+    given = [{"ARCHIVE": archive, "DATA": data}.get(word, word) for word in words.split()]
+    environ = {"NEUMANN_NODE__ID": "n1", "NEUMANN_NODE__DATA_DIR": str(data)}
+    assert run_admin((*given, "--yes", "--admin", "http://127.0.0.1:1"), environ, monkeypatch).code == 2
+    assert files(data) == before
 
 
 def test_a_restore_sets_aside_what_was_there(admin: Admin, archive: Path, data: Path) -> None:
