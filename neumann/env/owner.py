@@ -36,12 +36,15 @@ def check_links(
 
 
 def give_to_owner(root: str) -> None:
-    """Give the files that root has created in a data directory to its owner, who runs the server."""
+    """Give the files that root has created in a data directory to its owner, who runs the server. Other
+    files there keep their owners."""
     if os.geteuid() != 0:
         return
     owner = os.stat(root)
     for directory, below, files in os.walk(root):
-        below[:] = [name for name in below if name not in names.OF_FILE_SYSTEM]
+        if directory == root:
+            below[:] = [name for name in below if name in names.OURS]
+            files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]
         for name in [".", *files]:
             os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
 

@@ -117,6 +117,8 @@ def carry_out(
         cleanup.callback(plan.prefetcher.close)
         if request.to:
             _check_new(disk, paths, names.OURS)
+        else:
+            _refuse_foreign(disk, paths)
         disk.make_dirs(paths.root)
         cleanup.callback(disk.lock(paths.lock))
         if swap.finish_or_undo(disk, paths.root):
@@ -164,6 +166,18 @@ def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
     be there, such as the debris of a killed restore."""
     if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
         raise RefusedByState(f"--to {paths.root} is not empty", remedy="name a new directory")
+
+
+def _refuse_foreign(disk: Disk, paths: Paths) -> None:
+    """RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
+    unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
+    if not unknown or any(map(disk.exists, (paths.raft, paths.aside, paths.journal))):
+        return
+    if not any(map(names.parse_manifest, disk.list(paths.store))):
+        raise RefusedByState(
+            f"{paths.root} is not a data directory, and contains unknown files: {', '.join(unknown[:3])}",
+            remedy="name a data directory or an empty one, or move those files elsewhere",
+        )
 
 
 def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:

@@ -63,16 +63,15 @@ def test_a_restore_that_was_done(
 def test_a_restore_that_did_not_begin(
     admin: Admin, archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replay(admin, archive, tmp_path, "--until-name", "half")
-    before = files(tmp_path / "raft")
+    root = tmp_path / "node"
+    replay(admin, archive, root, "--until-name", "half")
+    before = files(root / "raft")
     with monkeypatch.context() as patch:
         interrupt(patch, restore, "replay_into", before=True)
-        ended = admin(
-            "wal-replay", "--wal-dir", archive, "--data-dir", tmp_path, "--until-index", "3", "--yes"
-        )
+        ended = admin("wal-replay", "--wal-dir", archive, "--data-dir", root, "--until-index", "3", "--yes")
     assert ended.code == 1
     assert "are unchanged" in ended.err
-    assert files(tmp_path / "raft") == before
+    assert files(root / "raft") == before
 
 
 def test_a_swap_that_has_begun(admin: Admin, data: Path, monkeypatch: pytest.MonkeyPatch) -> None:

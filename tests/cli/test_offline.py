@@ -252,6 +252,35 @@ def test_init_cluster_refuses_foreign_files(admin: Admin, tmp_path: Path) -> Non
     assert [path.name for path in tmp_path.iterdir()] == ["photos"]
 
 
+def test_a_restore_refuses_a_foreign_directory(admin: Admin, archive: Path, tmp_path: Path) -> None:
+    """Bug: it moved another program's store/ aside."""
+    root = tmp_path / "srv"
+    for name in ("store", "alice"):
+        (root / name).mkdir(parents=True)
+    (root / "store/shop.db").touch()
+    before = sorted(root.rglob("*"))
+    ended = admin("restore", "--wal-dir", archive, "--until", "latest", "--data-dir", root, "--node-id", "n1")
+    assert ended.code == 9 and sorted(root.rglob("*")) == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root changes owners")
+def test_a_restore_leaves_other_files_of_a_node_alone(admin: Admin, archive: Path, data: Path) -> None:
+    """Bug: as root, it changed the owner of everything below the data directory."""
+    (data / "notes").mkdir()
+    (data / "notes/todo").touch()
+    os.chown(data, 1234, 1234)
+    shutil.rmtree(data / "raft")
+    (data / "raft").mkdir()
+    assert (
+        admin(
+            "restore", "--wal-dir", archive, "--until", "latest", "--data-dir", data, "--node-id", "n1"
+        ).code
+        == 0
+    )
+    others = {path for path in data.rglob("*") if path.stat().st_uid != 1234}
+    assert others == {data / "notes", data / "notes/todo"}
+
+
 def test_a_data_directory_may_be_a_mount_of_its_own(admin: Admin, archive: Path, tmp_path: Path) -> None:
     """Bug: `lost+found` counted as foreign, so a new node refused an empty disk, and so did a restore."""
     for name in ("new", "restored"):
