@@ -195,8 +195,10 @@ def _carry_out(env: Env, plan: Plan, call: Call) -> RestoreReport:
 
 async def _ask_peers(plan: Plan, call: Call) -> PeerReplies:
     from neumann.env.net import RealNet
+    from neumann.env.tls import tls_of
 
-    net = RealNet(call.tls)
+    assert call.config is not None, "it names the peers"
+    net = RealNet(tls_of(call.config.security))  # peers answer only to a node's certificate, not to a token
     try:
         return await query_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
     finally:

@@ -21,6 +21,7 @@ from neumann.errors import (
     InUse,
     NeumannError,
     RefusedByState,
+    Unauthorized,
     Unavailable,
     WrongHistory,
 )
@@ -79,19 +80,30 @@ class RestoreReport(NamedTuple):
 
 class PeerReplies(NamedTuple):
     """What the configured peers report about a cluster: the highest timeline that they know, which of them
-    serve it, and which did not respond."""
+    serve it, which did not respond, and which denied access."""
 
     seen: Seen
     serving: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
+    denying: tuple[str, ...] = ()
 
     def refuse_if_serving(self, cluster_id: bytes) -> None:
-        """InUse if a peer serves the cluster. One that did not respond does not block."""
+        """InUse if a peer serves the cluster, or denies access. One that did not respond does not block."""
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
                 remedy="stop it on all nodes first, or restore --to another directory",
             )
+        if self.denying:
+            raise access_denied(", ".join(self.denying))
+
+
+def access_denied(peer: str) -> InUse:
+    """The error for a peer that is running, and will not report its state."""
+    return InUse(
+        f"{peer} is running and denies access, so it may be serving a cluster",
+        remedy="stop it first, or configure a certificate for this node that it accepts",
+    )
 
 
 _NO_PEERS = PeerReplies(Seen())
@@ -224,12 +236,15 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
         return _NO_PEERS
     import asyncio  # loading it takes as long as a small restore
 
-    seen, alive, silent = Seen(), list[str](), list[str]()
+    seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
 
     async def ask(node_id: str, address: str) -> None:
         nonlocal seen
         try:
             said = await net.call(address, "who", [], _ASK_TIMEOUT_S)
+        except Unauthorized:
+            denying.append(f"{node_id} at {address}")
+            return
         except NeumannError:
             silent.append(node_id)
             return
@@ -242,7 +257,7 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
             seen |= Seen.of(history)
 
     await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
-    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)))
+    return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
 
 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:

@@ -10,7 +10,10 @@ from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.env import tls
 from neumann.env.disk import RealDisk
 from neumann.server.access import load
+from tests.cli.conftest import NEUMANN, until
+from tests.ports import free_ports
 from tests.procedures.cluster import BIN, must, run
+from tests.procedures.process import Process
 
 ADMIN = BIN / "neumann-admin"
 
@@ -61,3 +64,44 @@ def test_no_token_is_added_to_a_file_in_utf_16(tmp_path):
     ended = run([ADMIN, "token-create", "shop", "write", "--tokens-file", tokens])
     assert ended.code == 2 and "UTF-8" in ended.err
     assert tokens.read_text(encoding="utf-16") == "# our programs\n"
+
+
+def test_a_live_peer_that_requires_certificates_blocks_a_restore(admin, archive, data, tmp_path):
+    """Bug: with a token file, the restore asked its peers without the node's certificate. It took the
+    denial for silence, and went ahead beside the running cluster."""
+    assert admin("cert-create", "--dir", tmp_path, *(f"{n}=127.0.0.1" for n in ("n1", "n2", "n9"))).code == 0
+    (tmp_path / "token").write_text("0123456789abcdef0123456789abcdef")
+    ports = dict(zip(("n1", "n2", "n9", "http"), free_ports(4), strict=True))
+
+    def config(node_id, data_dir, *peers):
+        path = tmp_path / f"{node_id}.toml"
+        path.write_text(
+            f"""
+            [node]
+            id = "{node_id}"
+            data_dir = "{data_dir}"
+            listen = "127.0.0.1:{ports[node_id]}"
+            admin_listen = "127.0.0.1:{ports["http"]}"
+            peers = {[f"{peer}=127.0.0.1:{ports[peer]}" for peer in (node_id, *peers)]}
+            [security]
+            tls = "require"
+            tls_ca_file = "{tmp_path}/ca.pem"
+            tls_cert_file = "{tmp_path}/{node_id}.pem"
+            tls_key_file = "{tmp_path}/{node_id}.key"
+            token_file = "{tmp_path}/token"
+            """
+        )
+        return path
+
+    own = config("n1", data, "n2")
+    server = Process("n1", [NEUMANN, "--config", own], tmp_path / "log")
+    restore = ("restore", "--wal-dir", archive, "--until", "latest")
+    try:
+        until(lambda: admin("get", "t", "k1", "--config", own).code == 0)
+        for node_id in ("n2", "n9"):  # n1 denies access to n9, which it does not know
+            other = config(node_id, tmp_path / node_id, "n1")
+            for words in (restore, ("init-cluster", "--bootstrap")):
+                assert admin(*words, "--config", other).code == 7
+            assert not (tmp_path / node_id / "raft").exists()
+    finally:
+        server.stop()
