@@ -181,7 +181,7 @@ class Formation:
         assert leader.history is not None and leader.leader_address
         term = await self._announce(leader)
         reuse: list[str] = []
-        lies_here = on_disk.data is not None or on_disk.unreadable
+        lies_here = on_disk.data is not None or on_disk.unreadable or on_disk.log_alone
         if lies_here or on_disk.given_up is not None:
             reuse = await self._io_thread.run(lambda: self._tables_aside(on_disk))
         fetched = await self._fetch(leader, reuse)

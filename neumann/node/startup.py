@@ -76,6 +76,7 @@ class DiskState(NamedTuple):
     - `end`: (term, index) of the last entry. It is (0, 0) of a member that can run: its replica knows it.
     - `given_up`: the newest state in aside/, if there is no other.
     - `feature_level`: of the newest manifest.
+    - `log_alone`: there are log entries, but no vote and no data.
     """
 
     journal: bool = False
@@ -96,6 +97,7 @@ class DiskState(NamedTuple):
     data_dir: str = ""
     feature_level: int = 1
     other_voters: tuple[str, ...] = ()
+    log_alone: bool = False
 
     @property
     def votes(self) -> bool:
@@ -365,6 +367,9 @@ def _form(
         listed = ", ".join(n for n, old in sorted(given_up.items()) if old)
         reason = f"no configured node has data, but {listed} set its state aside"
         return Decision(Action.WAIT, reason, remedy)
+    if not any(holdings.values()) and on_disk.log_alone:
+        refusal = adopt.log_in_the_way(on_disk.data_dir)
+        return Decision(Action.REFUSE, refusal.message, refusal.remedy)
     if not any(holdings.values()):
         return _smallest(node_id, everybody, Action.FORM, "no configured node has data")
     listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(holdings.items()))
@@ -412,7 +417,8 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
         return member if member.votes else member._replace(end=log_end(disk, paths))
     manifest = adopt.newest_data(disk, paths)
     if manifest is None or not manifest.point.index:  # a crash interrupted a formation
-        return DiskState(journal, foreign, given_up=_given_up(disk, paths), data_dir=paths.root)
+        given_up, log_alone = _given_up(disk, paths), adopt.has_log(disk, paths)
+        return DiskState(journal, foreign, given_up=given_up, data_dir=paths.root, log_alone=log_alone)
     history, point = manifest.history, manifest.point
     data = Data(history.timeline, point.index, layout_digest(manifest), manifest.time_ns)
     end = point.term, point.index

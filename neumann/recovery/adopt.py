@@ -11,13 +11,15 @@ frame continues the checksum of the timeline's history record.
 from __future__ import annotations
 
 import contextlib
+from shlex import quote
 from typing import NamedTuple
 
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import Corrupt, NotFound, WrongHistory
+from neumann.errors import Corrupt, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
 from neumann.format import restored as restored_format
+from neumann.format.frame import HEADER_BYTES, decode_header
 from neumann.format.history import History, HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, VOTER, Configuration, Member, Timeline
 from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
@@ -25,6 +27,7 @@ from neumann.format.manifest import Archiving, Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Vote
 from neumann.format.restored import Restored
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Pause
 from neumann.format.times import time_text
 from neumann.recovery import swap
@@ -145,6 +148,24 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
             remedy=f"{older}restore the missing files from a backup",
         )
     return found[0].manifest if found else None
+
+
+def has_log(disk: Disk, paths: Paths) -> bool:
+    """Whether raft/wal/ has an entry. An interrupted bootstrap leaves none, because the vote comes first."""
+    for name in filter(names.parse_segment, disk.list(paths.wal)):
+        with contextlib.suppress(Corrupt), contextlib.closing(disk.open(f"{paths.wal}/{name}")) as file:
+            decode_header(file.pread(HEADER_BYTES, SEGMENT_HEADER_BYTES))
+            return True
+    return False
+
+
+def log_in_the_way(root: str) -> RefusedByState:
+    """The error for a bootstrap in a directory that has a log, but nothing to adopt."""
+    return RefusedByState(
+        f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
+        remedy=f"restore from a backup with --include-tail {quote(root)}; or set the log aside: "
+        f"neumann-admin rejoin --data-dir {quote(root)}",
+    )
 
 
 def _age(manifest: Manifest) -> tuple[int, int]:

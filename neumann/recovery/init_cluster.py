@@ -5,6 +5,7 @@ a vote, and this node alone      nothing: it was done before, and the command ma
 another vote                     refused. With --new-timeline the node continues alone with all of its log,
                                  as a new timeline: the recovery from a lost quorum
 data without a vote              adopted as a new timeline
+a log alone                      refused: an empty cluster would delete it
 nothing, and a peer has a vote   refused: the new cluster would compete with the peer's
 nothing, and a peer has data     refused: the peer would join the empty cluster and set its data aside
 nothing                          a NEW, EMPTY cluster
@@ -37,6 +38,8 @@ from neumann.recovery.adopt import (
     begin_timeline,
     empty_base,
     find_data,
+    has_log,
+    log_in_the_way,
     newest_data,
     write_member,
 )
@@ -190,6 +193,8 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
 
 
 async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    if has_log(env.disk, paths):
+        raise log_in_the_way(paths.root)
     await _refuse_another_cluster(env, request)
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(

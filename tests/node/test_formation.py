@@ -15,7 +15,8 @@ from neumann.node.node import Node
 from neumann.recovery import adopt
 from neumann.runtime import real_env
 from neumann.snapshot.publish import list_published
-from tests.node.nodes import config_of, configs_of, start, until
+from tests.node.nodes import config_of, configs_of, one_node, start, until
+from tests.recovery.world import Cluster, copy_tree
 from tests.sim.disk import SimDisk
 
 
@@ -86,3 +87,20 @@ async def test_a_data_directory_that_is_none(tmp_path: Path, is_link: bool, name
         place.write_text("")
     with pytest.raises(RefusedByState, match=r"is not a directory: .*; name a directory"):
         await Node.start(config_of(root), real_env(), bootstrap=True)
+
+
+async def test_a_node_with_only_a_log_sets_it_aside_when_it_joins(tmp_path: Path) -> None:
+    """Bug: an empty peer bootstrapped the cluster, and the join deleted the only copy of the old log."""
+    first, second = configs_of(tmp_path, 2)
+    old = Cluster.fresh(RealDisk(), str(tmp_path / "old"))
+    old.put("a", 1)
+    paths = Paths(second.node.data_dir)
+    copy_tree(old.disk, old.paths.wal, paths.wal)
+    joining = await start(second)
+    try:
+        async with one_node(first):
+            await until(lambda: joining.node.replica is not None, "it has joined")
+    finally:
+        await joining.stop()
+    (kept,) = Path(paths.aside).rglob("*.wal")
+    assert kept.read_bytes() == Path(old.log.segments()[0].path).read_bytes()

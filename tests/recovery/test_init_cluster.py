@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import node_files
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
-from neumann.node.startup import look
+from neumann.node.startup import Action, decide, look
 from neumann.recovery import swap
 from neumann.recovery.adopt import Fork, SoleVoter, adopt, empty_base, find_data, newest_data, write_member
 from neumann.recovery.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
@@ -118,6 +119,20 @@ def test_incomplete_data_are_never_replaced_by_an_empty_cluster(cluster: Cluster
     with pytest.raises(NotFound):
         begin(root, snapshot_id=cluster.manifest.snapshot_id)
     assert not DISK.exists(Paths(root).vote)
+
+
+def test_a_log_alone_is_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    """Bug: without a manifest and a vote, the log counted as debris of a bootstrap, and was deleted."""
+    root = backup(cluster, tmp_path / "new", "raft/wal")
+    before = {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+    with pytest.raises(RefusedByState):
+        begin(root)
+    with pytest.raises(RefusedByState), neumann.sync.open(root):
+        pass
+    assert decide(look(DISK, Paths(root)), "n1", {}, {}, bootstrap=True).action is Action.REFUSE
+    assert before == {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+    swap.rejoin(DISK, root, T0)
+    assert begin(root).outcome is InitOutcome.CREATED
 
 
 def test_going_back_to_an_older_snapshot_has_to_be_asked_for(cluster: Cluster, tmp_path: Path) -> None:
