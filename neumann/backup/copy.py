@@ -46,7 +46,7 @@ from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.recovery.catalog import Catalog
 from neumann.snapshot.publish import table_path
-from neumann.snapshot.segment_file import intact_frames
+from neumann.snapshot.segment_file import End, intact_frames, scan_part
 from neumann.store.table_reader import Table
 
 
@@ -239,21 +239,25 @@ def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) ->
 
 
 def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data: bytes) -> int | None:
-    """Copy the intact frames of a partial segment. None if the target has them already."""
+    """Copy the intact frames of a partial segment. None if the target has them already. Then raises Corrupt
+    if the rest is more than a torn write."""
     path = f"{names.WAL}/{name}"
     if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
         return None
+    found = scan_part(data, f"{source.location}/{path}")
     data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
     old = target.read(path) or b""
-    if old.startswith(data):
-        return None
-    if not data.startswith(old):
+    is_there = old.startswith(data)
+    if not is_there and not data.startswith(old):
         raise RefusedByState(
             f"{target.location}/{path} differs from the file in {source.location}",
             remedy="if no other cluster writes there, move that file away and copy again",
         )
-    target.write(path, data)
-    return len(data)
+    if not is_there:
+        target.write(path, data)
+    if found.end is End.BROKEN:
+        raise Corrupt(found.corruption)
+    return None if is_there else len(data)
 
 
 def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:

@@ -226,10 +226,12 @@ class _Probe:
         found.log_bytes = sum(entry.size for entry in segments.values())
         # A check records its result with a backup. Without one, only its list of losses shows what it found.
         has_backup = found.base is None or found.base.backup
-        reported = [] if has_backup else [n for n in read_losses(self._repository).segments if n in segments]
+        lost = [] if has_backup else read_losses(self._repository).segments
+        reported = [name for one in lost for name in (one, one + names.PART) if name in own]
         for name in reported:
             self._remember(f"reported {name}", [])
         self._suspects = {name for name in reported if f"reported {name}" not in self._before.cache}
+        found.has_changed_part |= not self._suspects.isdisjoint(found.parts)
         for name, end in self._read_ends(segments):
             found.segments[own[name]] = LogPoint(*end[:3]) if end else None
 

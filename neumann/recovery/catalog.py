@@ -44,6 +44,7 @@ from neumann.snapshot.segment_file import (
     Seal,
     SegmentScan,
     headers_of,
+    scan_part,
     scan_segment,
     seal_in,
 )
@@ -133,6 +134,7 @@ class Catalog:
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
         self._downloaded: dict[str, SegmentScan] = {}
         listed = disk.list(directory) if directory else []
+        self._unreadable: dict[str, Corrupt] = {}  # parts, such as those that fail authentication
         self._parts = self._read_parts(listed)
         if self._parts:
             listed = disk.list(directory)
@@ -246,7 +248,11 @@ class Catalog:
         return {one.cluster_id for one in segments if one} | {h.cluster_id for h in self.histories.values()}
 
     def problem_at(self, timeline: Timeline, index: int) -> Problem | None:
-        """The corrupt file of this timeline that begins at `index`, according to its name."""
+        """The corrupt file of this timeline that begins at `index`, according to its name; or the corrupt
+        part that is the last file before it."""
+        for key in self.keys(timeline, index, index):
+            if key[1] < index and self._paths[key][-1] in self._parts:
+                index = key[1]
         if (timeline, index) in self._paths:
             self._load((timeline, index), False)
         return next((p for p in self.problems if p.timeline == timeline and p.first_index == index), None)
@@ -281,10 +287,17 @@ class Catalog:
         is_open = self.is_tail(segment) and self.scan(segment, bodies=False).end is End.OPEN
         return is_open or segment.path.endswith(names.PART)
 
+    def is_corrupt(self, segment: SegmentFile, found: SegmentScan) -> bool:
+        """Whether this scan of the segment shows corruption."""
+        return found.end is End.BROKEN or (found.end is End.OPEN and not self.is_partial(segment))
+
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
-        """Read a whole segment, once. With `bodies` every byte is checked, otherwise the frame headers."""
+        """Read a whole segment, once. With `bodies`, and in a part, every byte is checked; otherwise the
+        frame headers."""
         found = self._scanned(segment.path, bodies)
-        if found is None:
+        if found is None and segment.path in self._parts:
+            found, bodies = scan_part(self._parts[segment.path], segment.path), True
+        elif found is None:
             data, is_own = self.read(segment), self.is_tail(segment)
             found = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
         if bodies or (segment.path, True) not in self._scans:
@@ -297,7 +310,8 @@ class Catalog:
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
         """The headers of a segment's intact frames."""
-        return headers_of(self.read(segment), segment.path)
+        last = self.scan(segment, bodies=True).last.index if segment.path in self._parts else _NO_END
+        return [one for one in headers_of(self.read(segment), segment.path) if one.last_index <= last]
 
     def listed_bytes(self, timeline: Timeline, first_index: int) -> int:
         """The size of a segment as the listing has it. It differs from its length if it is encrypted."""
@@ -427,7 +441,11 @@ class Catalog:
 
     def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
         paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
-        read = zip(paths, self._prefetcher.each(_read_part, paths), strict=True)
+        read = []
+        for path, data in zip(paths, self._prefetcher.each(_read_part, paths), strict=True):
+            if isinstance(data, Corrupt):
+                self._unreadable[path] = data
+            read.append((path, b"" if isinstance(data, Corrupt) else data))
         # Several shutdowns may have archived the same open segment. The longest part includes the others.
         longest = {_part_key(path): (path, data) for path, data in sorted(read, key=lambda p: len(p[1]))}
         return dict(sorted(longest.values()))
@@ -443,11 +461,17 @@ class Catalog:
 
     def _add_part(self, path: str) -> None:
         key, data = _part_key(path), self._parts[path]
+        if path not in self._unreadable and (len(data) < SEGMENT_HEADER_BYTES or not any(data)):
+            self.unknown.append(path.rpartition("/")[2])  # its writer was killed before it wrote the header
+            return
+        self._paths.setdefault(key, []).append(path)
         try:
+            if path in self._unreadable:
+                raise self._unreadable[path]
             self._loaded[key] = _decode_head(data, len(data), path, key)
-            self._paths.setdefault(key, []).append(path)
-        except (Corrupt, FormatTooNew):  # its writer was killed before it wrote the header
-            self.unknown.append(path.rpartition("/")[2])
+        except (Corrupt, FormatTooNew) as error:
+            self._loaded[key] = None
+            self.problems.append(Problem(path, *key, error))
 
 
 def _part_key(path: str) -> _Key:
@@ -465,12 +489,14 @@ def _read_begin(disk: Files, path: str) -> tuple[bytes, int]:
         file.close()
 
 
-def _read_part(disk: Files, path: str) -> bytes:
-    """b"" for a part that has become a segment since the listing, and for what can't be a part."""
+def _read_part(disk: Files, path: str) -> bytes | Corrupt:
+    """b"" for a part that has become a segment since the listing."""
     try:
         return read_file(disk, path)
-    except (FileNotFoundError, Corrupt):
+    except FileNotFoundError:
         return b""
+    except Corrupt as error:
+        return error
 
 
 def _read_end(disk: Files, path: str) -> bytes:

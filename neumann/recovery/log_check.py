@@ -18,9 +18,6 @@ from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.progress import Progress
 from neumann.recovery.catalog import Catalog, SegmentFile, gap
-from neumann.snapshot.segment_file import (
-    End,
-)
 
 _NO_END = 1 << 64
 
@@ -62,7 +59,7 @@ def check_log(
     for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
         files_read += is_read
         read = catalog.scan(segment, bodies=is_read)
-        if read.end is not End.SEALED and not catalog.is_partial(segment):
+        if catalog.is_corrupt(segment, read):
             wrong.append(Corrupt(read.corruption))
         times = read.first_time_ns, read.last_time_ns
         run = LogRange(

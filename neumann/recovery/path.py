@@ -477,7 +477,7 @@ def _add_segment(
             _add_whole(segment, found, reach)
     else:
         _add_part(catalog, segment, last_index, stop, reach)
-    ends_well = found.end is End.SEALED or is_partial
+    ends_well = found.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
     if reach.error is None and not reach.complete and is_intact and not ends_well:
         _end_corrupt(found, stop, reach)
     return True
@@ -572,8 +572,8 @@ def _end_corrupt(found: SegmentScan, stop: Stop, reach: Reach) -> None:
 
 def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
     """The corrupt segment that probably had this entry."""
-    before = catalog.last_to_begin(stretch.timeline, index - 1)
-    if before is None or catalog.is_partial(before):
+    before = catalog.last_to_begin(stretch.timeline, index)
+    if before is None:
         return None
     found = catalog.scan(before, bodies=False)
     return found if found.end is End.BROKEN else None

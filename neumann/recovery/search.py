@@ -15,7 +15,6 @@ from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.recovery.catalog import Catalog, SegmentFile, gap
-from neumann.snapshot.segment_file import End
 
 OPERATIONS = {"put": PUT, "delete": DELETE}
 _NO_END = 1 << 64
@@ -72,7 +71,7 @@ def _in_timeline(
         read = catalog.scan(segment, bodies=True)
         if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
             wrong.append(gap(timeline, last.index + 1, segment.first_index - 1))
-        if read.end is not End.SEALED and not catalog.is_partial(segment):
+        if catalog.is_corrupt(segment, read):
             wrong.append(Corrupt(read.corruption))
         last = read.last
         yield from _in_segment(catalog, segment, read.last.index, query)

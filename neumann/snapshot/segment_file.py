@@ -20,16 +20,18 @@ from neumann.format.ids import Configuration, LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
 from neumann.wal.scan import scan as scan_frames
+from neumann.wal.scan import used_bytes
 from neumann.wal.segment import Segment
 
 SEAL_BYTES_MAX = 512
 """No marker's frame is longer."""
+_SECTOR_BYTES = 512
 _ALL_BODIES, _NO_BODIES = 0, (1 << 64) - 1
 
 
 class End(Enum):
-    """How a segment file ends. OPEN: preallocated zeros follow, as in the newest segment of a live log.
-    BROKEN: the file is cut short or corrupt."""
+    """How a segment file ends. OPEN: preallocated zeros follow, as in the newest segment of a live log,
+    or it is a part that may still grow. BROKEN: the file is cut short or corrupt."""
 
     SEALED = "sealed"
     OPEN = "open"
@@ -108,6 +110,20 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
         seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
     )
+
+
+def scan_part(data: bytes, where: str) -> SegmentScan:
+    """Read every byte of a part. It is OPEN if it ends as an interrupted append leaves it: inside a frame, or
+    with zeros from a sector boundary on. Any other fault makes it BROKEN."""
+    found = scan_segment(data, where, bodies=True, may_be_open=True)
+    if found.end is End.BROKEN:
+        written = data[: -(-used_bytes(data) // _SECTOR_BYTES) * _SECTOR_BYTES]
+        try:
+            frame_format.decode(written, intact_frames(data, where).bytes)
+        except CorruptFrame as error:
+            if error.what == "short":
+                return found._replace(end=End.OPEN)
+    return found
 
 
 def seal_frame(end: bytes) -> Frame | None:

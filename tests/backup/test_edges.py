@@ -147,6 +147,18 @@ def test_a_copy_keeps_a_partial_segment_that_the_source_has_lost(months, offsite
     assert offsite.read(f"wal/{last.name}.part") == part
 
 
+def test_a_copy_reports_a_corrupt_part(months, offsite):
+    """Bug: it copied the frames before the corruption as if they were all."""
+    months.cluster.put("k", 1)
+    months.cluster.seal()
+    last = segment_files(f"{months.path}/wal")[-1]
+    data = last.read_bytes()
+    last.unlink()
+    last.with_suffix(".wal.part").write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    assert [type(error) for error in copy(months.repository(), offsite, lambda: T0).problems] == [Corrupt]
+    assert offsite.read(f"wal/{last.name}.part") == data[: intact_frames(data[:-1], "").bytes]
+
+
 def test_a_backup_with_the_right_row_count_and_another_digest_is_corrupt(months):
     repository = months.repository()
     newest = repository.find("latest")

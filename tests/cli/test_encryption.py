@@ -125,3 +125,12 @@ async def test_a_store_with_a_key_takes_encrypted_backups(site, tmp_path):
     assert repository.verify("restore").ok
     with repository.open_at(until_name="first") as past:
         assert past.get("customers", "ada").value == "lovelace"
+
+
+def test_a_part_that_fails_authentication_is_not_the_end_of_the_log(admin, site, tmp_path):
+    """Bug: it counted as absent."""
+    repo = shutil.copytree(site / "sealed", tmp_path / "repo")
+    last = max(repo.glob("encrypted/wal/*.wal"))
+    last.rename(f"{last}.part")  # the name is authenticated too
+    for words in (("restore", "--until", "latest", "--dry-run"), ("wal-verify",)):
+        assert admin(*words, "--repo", repo, KEY, site / "key").code == 5

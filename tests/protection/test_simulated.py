@@ -189,6 +189,22 @@ async def test_silent_corruption_is_repaired_once_a_check_has_found_it(it, every
     await it.heals()
 
 
+@pytest.mark.parametrize("every_s", [0, DAY_S])
+@pytest.mark.parametrize("offset", [20, 70])
+@simulated
+async def test_a_silently_corrupt_part_is_replaced_once_a_check_has_found_it(it, every_s, offset):
+    storage = await it.start(FILE_SYSTEM, Unversioned, backup_every=every_s)
+    for _ in range(3):
+        await it.world.write()
+        await asyncio.sleep(1)
+    storage.corrupt(it.keys(".part")[0], offset)
+    assert (await it.ask()).verdict == "SAFE"
+    it.check_repository()
+    await it.heals()
+    env, repository = it.world.direct()
+    assert it.is_uploaded() and verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
+
+
 @simulated
 async def test_files_of_an_unknown_timeline_make_latest_fail_and_the_cluster_degraded(it):
     storage = await it.start(backup_every=0)

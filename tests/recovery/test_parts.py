@@ -1,0 +1,96 @@
+"""Parts: a torn end is the end of the log, and corruption is not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from neumann.env.disk import RealDisk
+from neumann.errors import ArchiveGap, Corrupt, NeumannError
+from neumann.format import names
+from neumann.format.frame import decode_run
+from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
+from neumann.recovery.catalog import Catalog
+from neumann.recovery.log_check import check_log
+from neumann.recovery.search import Query, search
+from neumann.recovery.targets import parse_target
+from neumann.snapshot.segment_file import intact_frames
+from tests.recovery.test_damage import plan
+from tests.recovery.world import Cluster
+
+DISK = RealDisk()
+
+
+def written(root: Path, last: int = 9, value: str = "x") -> Cluster:
+    """An archived segment with entry 1, and an open one with puts up to `last`."""
+    cluster = Cluster.fresh(DISK, str(root), 1)
+    cluster.seal()
+    for index in range(2, last + 1):
+        cluster.put(f"k{index}", value)
+    return cluster
+
+
+def stream(cluster: Cluster, first: int, last: int) -> Path:
+    """Write these entries of the open segment to the archive, as one part."""
+    data = Path(cluster.log.segments()[-1].path).read_bytes()
+    found = intact_frames(data, "")
+    frames = decode_run(data[SEGMENT_HEADER_BYTES : found.bytes])
+    before = frames[first - 3].header.end if first > 2 else found.header.previous
+    header = SegmentHeader(found.header.cluster_id, found.header.timeline, first, before.term, before.chain)
+    part = Path(cluster.archive, names.segment_name(header.timeline, first) + names.PART)
+    part.write_bytes(encode_header(header) + b"".join(one.data for one in frames[first - 2 : last - 1]))
+    return part
+
+
+def flip(path: Path, offset: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 0x10
+    path.write_bytes(data)
+
+
+def problems(cluster: Cluster) -> set[type[NeumannError]]:
+    return {type(error) for error in check_log(Catalog(DISK, cluster.archive), bodies=False).wrong}
+
+
+def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
+    """Bug: `latest` ended silently before the corruption, and no check reported it."""
+    cluster = written(tmp_path, 3)
+    for offset in range(stream(cluster, 2, 3).stat().st_size):
+        flip(stream(cluster, 2, 3), offset)
+        with pytest.raises(NeumannError) as refused:
+            plan(cluster)
+        assert refused.value.exit_code in (5, 6) and problems(cluster) == {type(refused.value)}, offset
+    assert plan(cluster, parse_target(until_index=2)).path.cut.index == 2
+    wrong: list[NeumannError] = []
+    assert len(list(search(Catalog(DISK, cluster.archive), Query(), wrong))) == 1 and len(wrong) == 1
+
+
+def test_a_torn_part_is_the_end_of_the_log(tmp_path: Path) -> None:
+    """After a crash, the file may have its new size, and zeros instead of its last sectors."""
+    cluster = written(tmp_path, 3, "x" * 600)
+    one_frame = stream(cluster, 2, 2).stat().st_size
+    part = stream(cluster, 2, 3)
+    whole = part.read_bytes()
+    cut = [(size, whole[:size]) for size in (0, 30, 64, 80, one_frame - 1, one_frame + 9, len(whole) - 1)]
+    zeroed = [(size, whole[:size].ljust(len(whole), b"\0")) for size in (0, 512, one_frame, 1024)]
+    for size, data in cut + zeroed:
+        part.write_bytes(data)
+        assert plan(cluster).path.cut.index == (2 if size >= one_frame else 1), size
+        assert not problems(cluster)
+
+
+@pytest.mark.parametrize("offset", [20, -1], ids=["header", "frame"])
+def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Path, offset: int) -> None:
+    cluster = written(tmp_path)
+    stream(cluster, 2, 4)
+    flip(stream(cluster, 5, 6), offset)
+    stream(cluster, 7, 9)
+    with pytest.raises(Corrupt):
+        plan(cluster)
+    stream(cluster, 2, 5)
+    stream(cluster, 6, 7)
+    assert plan(cluster).path.cut.index == 9 and Corrupt in problems(cluster)
+    assert ArchiveGap not in problems(cluster)
+    cluster.seal()
+    assert plan(cluster).path.cut.index == 10 and not problems(cluster)
