@@ -98,8 +98,9 @@ class Catalog:
 
     `tail` is the log directory of a stopped node, or "". Its segments fill in where the archive has none, and
     its newest segment counts although it is open. Its entries may never have been committed; those of a part
-    were. A `known` segment is not read for its headers if it still has its size. With `for_replay`, all
-    downloads are kept, because the replay reads them again.
+    were. `unused_tail` has a line for each of its segments that parts replace. A `known` segment is not read
+    for its headers if it still has its size. With `for_replay`, all downloads are kept, because the replay
+    reads them again.
 
     `names` is the listing. `histories` has each timeline that a history file or `add_history` names.
     `problems` has the corrupt files that were loaded so far. `is_empty`: the directory has no segment, intact
@@ -121,6 +122,7 @@ class Catalog:
         self.histories: dict[Timeline, History] = {}
         self.problems: list[Problem] = []
         self.unknown: list[str] = []
+        self.unused_tail: list[str] = []
         self.retired: set[Timeline] = set()
         self._disk = disk
         self._is_remote = not is_plain_file(disk, directory)
@@ -149,7 +151,8 @@ class Catalog:
             if (key := names.parse_segment(name)) is not None:
                 self._paths.setdefault(key, []).append(f"{tail}/{name}")
         self._index()
-        for path in [path for path in self._parts if not self._is_superseded(path)]:
+        parts = [path for path in self._parts if not self._is_superseded(path)]
+        for path in self._reconcile_tail(parts) if tail else parts:
             self._add_part(path)
         self._index()
 
@@ -451,13 +454,68 @@ class Catalog:
         return dict(sorted(longest.values()))
 
     def _is_superseded(self, part: str) -> bool:
-        """Whether a complete segment has the first entry of this part."""
+        """Whether a complete segment of the archive has the first entry of this part."""
         timeline, index = _part_key(part)
-        segment = self.last_to_begin(timeline, index)
+        segment = next((one for one in self.newest_first(timeline, index) if not self.is_tail(one)), None)
         if segment is None or segment.first_index == index:
             return segment is not None
         seal = self._seal((timeline, segment.first_index))
         return seal is not None and seal.index >= index
+
+    def _reconcile_tail(self, parts: list[str]) -> list[str]:
+        """Where parts and the tail overlap, keep what reaches further, and return the parts that are still
+        needed. Parts are committed, so the tail ends before a segment that contradicts one."""
+        for timeline in sorted({_part_key(part)[0] for part in parts}):
+            first = min(index for own, index in map(_part_key, parts) if own == timeline)
+            loaded = (self._load(key, False) for key in self.keys(timeline, first, _NO_END))
+            segments = [one for one in loaded if one is not None and self.is_tail(one)]
+            for number, segment in enumerate(segments):
+                covered = self._covered_parts(segment, parts)
+                if covered is None:
+                    self._drop_from_tail(segments[number:], "the archive has other, committed entries there")
+                    break
+                parts = [part for part in parts if part not in covered]
+                if (timeline, segment.first_index) in map(_part_key, parts):
+                    found = self.scan(segment, bodies=True)
+                    why = found.corruption if found.end is End.BROKEN else "the archive reaches further"
+                    self._drop_from_tail([segment], why)
+        return parts
+
+    def _covered_parts(self, segment: SegmentFile, parts: list[str]) -> set[str] | None:
+        """The parts whose entries are all in this segment of the tail. None if it contradicts a part."""
+        own, covered = self.scan(segment, bodies=True), set[str]()
+        frames = [one for one in self.headers(segment) if one.last_index <= own.last.index]
+        points = {segment.previous, *(one.end for one in frames)}
+        for part in parts:
+            (timeline, first), data = _part_key(part), self._parts[part]
+            if timeline != segment.timeline or not segment.first_index <= first <= own.last.index + 1:
+                continue
+            if own.end is End.SEALED and first > own.last.index:
+                continue
+            try:
+                found = scan_part(data, part)
+            except (Corrupt, FormatTooNew):
+                found = None
+            if found is not None and found.last not in points:
+                if own.last not in {found.header.previous, *(one.end for one in headers_of(data, part))}:
+                    return None
+            elif own.end is End.SEALED or (found is not None and found.end is not End.BROKEN):
+                covered.add(part)
+            elif part not in self._unreadable:  # only its size tells how far a corrupt part reaches
+                size = sum(one.frame_bytes for one in frames if one.first_index >= first)
+                if SEGMENT_HEADER_BYTES + size >= len(data) or not any(data):
+                    covered.add(part)
+        return covered
+
+    def _drop_from_tail(self, segments: list[SegmentFile], why: str) -> None:
+        for segment in segments:
+            key = segment.timeline, segment.first_index
+            self.unused_tail.append(f"{segment.path} is not used: {why}")
+            self._paths[key].remove(segment.path)
+            self._loaded[key] = None
+            if not self._paths[key]:
+                del self._paths[key], self._loaded[key]
+        self._index()
 
     def _add_part(self, path: str) -> None:
         key, data = _part_key(path), self._parts[path]

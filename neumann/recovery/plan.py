@@ -204,7 +204,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
             f"this node will write to {request.protect}, as its `protect` key says. For a staging copy of a "
             "cluster that keeps running, use --as-new-cluster and another repository"
         )
-    notes += _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
+    notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
     if request.running and not request.timeline:
         notes += _notes_on_running(catalog, path)
     if not catalog.tail:

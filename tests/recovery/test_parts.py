@@ -1,4 +1,4 @@
-"""Parts: a torn end is the end of the log, and corruption is not."""
+"""Parts: a torn end is the end of the log, and corruption is not. A node's own log only adds to them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from neumann.recovery.search import Query, search
 from neumann.recovery.targets import parse_target
 from neumann.snapshot.segment_file import intact_frames
 from tests.recovery.test_damage import plan
-from tests.recovery.world import Cluster
+from tests.recovery.test_restore import carry_out, request
+from tests.recovery.world import Cluster, Rows, rows_in
 
 DISK = RealDisk()
 
@@ -94,3 +95,63 @@ def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Pat
     assert ArchiveGap not in problems(cluster)
     cluster.seal()
     assert plan(cluster).path.cut.index == 10 and not problems(cluster)
+
+
+def restored_with(cluster: Cluster, node: Cluster, to: Path) -> Rows:
+    carry_out(request(parse_target(until="latest"), cluster, str(to), include_tail=node.root))
+    return rows_in(DISK, str(to))
+
+
+@pytest.mark.parametrize("parts", [[(2, 7)], [(2, 4), (5, 7)]], ids=["directory", "bucket"])
+@pytest.mark.parametrize("last", [1, 3, 6, 7, 9])
+def test_a_tail_and_the_parts_count_as_far_as_either_reaches(
+    tmp_path: Path, parts: list[tuple[int, int]], last: int
+) -> None:
+    """Bug: the open segment of a lagging node hid a longer part with the same first index."""
+    cluster, node = written(tmp_path / "leader"), written(tmp_path / "node", last)
+    for bounds in parts:
+        stream(cluster, *bounds)
+    assert restored_with(cluster, node, tmp_path / "r") == cluster.rows_at(max(7, last))
+
+
+@pytest.mark.parametrize("parts", [[(2, 6)], [(2, 3), (4, 6)]], ids=["directory", "bucket"])
+@pytest.mark.parametrize("stale", [1, 5])
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_an_uncommitted_tail_never_replaces_committed_parts(
+    tmp_path: Path, parts: list[tuple[int, int]], stale: int, is_sealed: bool
+) -> None:
+    """A deposed leader has entries that the next one overwrote, and its log may be the longer one."""
+    cluster, node = written(tmp_path / "leader", 3), written(tmp_path / "node", 3)
+    cluster.fail_over()
+    cluster.put("a", 1)
+    cluster.put("b", 2)
+    for bounds in parts:
+        stream(cluster, *bounds)
+    for number in range(stale):
+        node.put("stale", number)
+    if is_sealed:
+        node.seal()
+        node.put("stale", "too")
+    assert restored_with(cluster, node, tmp_path / "r") == cluster.rows
+
+
+@pytest.mark.parametrize("offset", [20, 70], ids=["header", "frame"])
+def test_a_tail_replaces_a_corrupt_part_only_if_it_is_as_long(tmp_path: Path, offset: int) -> None:
+    cluster = written(tmp_path / "leader")
+    flip(stream(cluster, 2, 7), offset)
+    with pytest.raises(Corrupt):
+        restored_with(cluster, written(tmp_path / "node", 6), tmp_path / "r")
+    assert restored_with(cluster, cluster, tmp_path / "r") == cluster.rows
+
+
+def test_a_tail_fills_in_for_a_missing_part(tmp_path: Path) -> None:
+    cluster = written(tmp_path / "leader")
+    stream(cluster, 2, 3)
+    stream(cluster, 6, 9)
+    assert restored_with(cluster, written(tmp_path / "node", 7), tmp_path / "r") == cluster.rows
+
+
+def test_a_part_that_a_crash_left_blank_hides_no_tail(tmp_path: Path) -> None:
+    cluster = written(tmp_path)
+    stream(cluster, 2, 9).write_bytes(bytes(4096))
+    assert restored_with(cluster, cluster, tmp_path / "r") == cluster.rows
