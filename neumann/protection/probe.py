@@ -225,8 +225,10 @@ class _Probe:
         segments = {name: listed[name] for name in own if name not in found.parts}
         found.log_bytes = sum(entry.size for entry in segments.values())
         # A check records its result with a backup. Without one, only its list of losses shows what it found.
-        has_backup = found.base is None or found.base.backup
-        lost = [] if has_backup else read_losses(self._repository).segments
+        # The same holds if a later check of that backup passed without reading the log.
+        failed = {check.backup for check in found.checks.values() if check.error}
+        needs_losses = found.base is not None and found.base.backup in {"", *failed}
+        lost = read_losses(self._repository).segments if needs_losses else []
         reported = [name for one in lost for name in (one, one + names.PART) if name in own]
         for name in reported:
             self._remember(f"reported {name}", [])

@@ -205,6 +205,21 @@ async def test_a_silently_corrupt_part_is_replaced_once_a_check_has_found_it(it,
     assert it.is_uploaded() and verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
 
 
+@pytest.mark.parametrize("suffix", [".wal", ".part"])
+@simulated
+async def test_a_later_check_of_the_backup_alone_does_not_hide_corrupt_log(it, suffix):
+    storage = await it.start(FILE_SYSTEM, Unversioned)
+    await it.segments(2)
+    await it.world.write()
+    await asyncio.sleep(1)
+    storage.corrupt(it.keys(suffix)[-1], 70)
+    it.check_repository()
+    await asyncio.sleep(0.01)
+    env, repository = it.world.direct()
+    assert verify.verify(repository, verify.ONE_BACKUP, env=env).ok
+    await it.heals()
+
+
 @simulated
 async def test_files_of_an_unknown_timeline_make_latest_fail_and_the_cluster_degraded(it):
     storage = await it.start(backup_every=0)
