@@ -558,15 +558,12 @@ def _read_part(disk: Files, path: str) -> bytes | Corrupt:
 
 
 def _read_end(disk: Files, path: str) -> bytes:
-    """b"" for what is not a regular file."""
+    """b"" for what is not a regular file or fails authentication: like any corrupt file, it has no seal."""
     try:
-        file = disk.open(path)
+        with contextlib.closing(disk.open(path)) as file:
+            return file.pread(SEAL_BYTES_MAX, max(0, file.size() - SEAL_BYTES_MAX))
     except Corrupt:
         return b""
-    try:
-        return file.pread(SEAL_BYTES_MAX, max(0, file.size() - SEAL_BYTES_MAX))
-    finally:
-        file.close()
 
 
 def _decode_head(data: bytes, size: int, path: str, key: _Key) -> SegmentFile:

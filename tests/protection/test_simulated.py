@@ -34,6 +34,10 @@ def test_a_seed_with_encryption(seed, tmp_path):
     assert all(key.startswith("encrypted/") for key in world.storage.objects)
 
 
+def test_a_corrupt_encrypted_segment_before_the_backup_does_not_fail_the_restore(tmp_path):
+    assert simulate(1152, new_key_file(tmp_path), faults=["corrupt"]).counts["restores checked"]
+
+
 @pytest.mark.parametrize("fault", ["restart", "copy", "staging"])
 def test_a_fault_alone(fault):
     assert simulate(3, faults=[fault]).counts["restores checked"]
