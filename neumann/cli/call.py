@@ -222,13 +222,13 @@ _NODE_DIR = click.option(
 
 _PATHS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
 """The metavars of paths and locations."""
-_EMPTY_MEANS_NONE = frozenset({"--encryption-key-file", "--target-key-file"})
 
 
 def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
-    """An empty path is usually an unset shell variable, and must not select the default."""
+    """An empty path is usually an unset shell variable, and must not select the default. For an option such
+    as --token-file it means none."""
     name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
-    is_path = (param.metavar in _PATHS or name == "--snapshot") and name not in _EMPTY_MEANS_NONE
+    is_path = (param.metavar in _PATHS or name == "--snapshot") and not name.endswith("file")
     is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
     if is_path and is_given and ctx.params[param.name or ""] == "" and not ctx.resilient_parsing:
         raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")

@@ -338,3 +338,7 @@ def test_a_data_directory_without_permission_is_not_called_empty(admin: Admin, d
         data.chmod(0o700)
     assert ended.code == StorageFailed.exit_code
     assert admin("export", "t", "--data-dir", data / "missing").code == NotFound.exit_code
+
+
+def test_an_empty_optional_file_means_none(admin: Admin, data: Path) -> None:
+    assert admin("aside-list", "--data-dir", data, "--token-file=", "--ca-file=").code == 0
