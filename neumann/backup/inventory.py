@@ -18,11 +18,11 @@ from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.recovery import timelines
-from neumann.recovery.catalog import Catalog
+from neumann.recovery.catalog import NO_END, Catalog
 from neumann.recovery.contradiction import contradiction
 from neumann.recovery.targets import parse_time
 
-FOREVER_NS = _NO_END = 1 << 64
+FOREVER_NS = 1 << 64
 
 
 class Inventory(NamedTuple):
@@ -194,7 +194,5 @@ def _segment_facts(listed: Sequence[str]) -> list[SegmentFact]:
             timeline, first_index = parsed
             after = bisect_right(wholes, parsed)
             ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
-            found.append(
-                SegmentFact(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=_NO_END))
-            )
+            found.append(SegmentFact(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=NO_END)))
     return found

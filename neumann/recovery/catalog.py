@@ -52,7 +52,8 @@ from neumann.store.manifests import load_newest
 
 _Key = tuple[Timeline, int]
 """The timeline and first index of a segment, as in its name."""
-_NO_END = 1 << 64
+NO_END = 1 << 64
+"""An index above all others."""
 
 
 class SegmentFile(NamedTuple):
@@ -196,7 +197,7 @@ class Catalog:
         return self._indexes.get(timeline, ())
 
     def walk(
-        self, timeline: Timeline, first: int = 0, last: int = _NO_END, *, bodies: bool = False
+        self, timeline: Timeline, first: int = 0, last: int = NO_END, *, bodies: bool = False
     ) -> Iterator[SegmentFile]:
         """The usable segments that may have entries first..last, in order, fetched ahead. With `bodies` they
         come from their files, never from `known`."""
@@ -207,7 +208,7 @@ class Catalog:
         return (segment for key in keys if (segment := self._load(key, bodies)) is not None)
 
     def newest_first(
-        self, timeline: Timeline, index: int = _NO_END, *, bodies: bool = False
+        self, timeline: Timeline, index: int = NO_END, *, bodies: bool = False
     ) -> Iterator[SegmentFile]:
         """The usable segments that begin at this index or before it, loaded one by one."""
         indexes = self.first_indexes(timeline)
@@ -216,7 +217,7 @@ class Catalog:
                 yield segment
 
     def last_to_begin(
-        self, timeline: Timeline, index: int = _NO_END, *, bodies: bool = False
+        self, timeline: Timeline, index: int = NO_END, *, bodies: bool = False
     ) -> SegmentFile | None:
         """The last usable segment that begins at this index or before it."""
         return next(self.newest_first(timeline, index, bodies=bodies), None)
@@ -235,7 +236,7 @@ class Catalog:
             return next(dated, 0)
 
         position = bisect_right(indexes, time_ns, bisect_right(indexes, first), key=begins_ns)
-        return indexes[position] if position < len(indexes) else _NO_END
+        return indexes[position] if position < len(indexes) else NO_END
 
     def index_at(self, timeline: Timeline, time_ns: int) -> int:
         """An index from which on the segments have all entries of this time and later."""
@@ -313,7 +314,7 @@ class Catalog:
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
         """The headers of a segment's intact frames."""
-        last = self.scan(segment, bodies=True).last.index if segment.path in self._parts else _NO_END
+        last = self.scan(segment, bodies=True).last.index if segment.path in self._parts else NO_END
         return [one for one in headers_of(self.read(segment), segment.path) if one.last_index <= last]
 
     def listed_bytes(self, timeline: Timeline, first_index: int) -> int:
@@ -467,7 +468,7 @@ class Catalog:
         needed. Parts are committed, so the tail ends before a segment that contradicts one."""
         for timeline in sorted({_part_key(part)[0] for part in parts}):
             first = min(index for own, index in map(_part_key, parts) if own == timeline)
-            loaded = (self._load(key, False) for key in self.keys(timeline, first, _NO_END))
+            loaded = (self._load(key, False) for key in self.keys(timeline, first, NO_END))
             segments = [one for one in loaded if one is not None and self.is_tail(one)]
             for number, segment in enumerate(segments):
                 covered = self._covered_parts(segment, parts)

@@ -17,9 +17,7 @@ from neumann.errors import (
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.progress import Progress
-from neumann.recovery.catalog import Catalog, SegmentFile, gap
-
-_NO_END = 1 << 64
+from neumann.recovery.catalog import NO_END, Catalog, SegmentFile, gap
 
 
 class LogRange(NamedTuple):
@@ -91,8 +89,8 @@ def _to_check(
             catalog.listed_bytes(t, index) for t in catalog.timelines for index in catalog.first_indexes(t)
         )
     for timeline in catalog.timelines:
-        first = catalog.index_at(timeline, since_ns) if bodies else _NO_END
-        for is_read, bounds in ((False, (0, first - 1)), (True, (first, _NO_END))):
+        first = catalog.index_at(timeline, since_ns) if bodies else NO_END
+        for is_read, bounds in ((False, (0, first - 1)), (True, (first, NO_END))):
             for segment in catalog.walk(timeline, *bounds, bodies=is_read) if bodies or not is_read else ():
                 yield segment, is_read
                 if progress is not None:

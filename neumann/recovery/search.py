@@ -14,10 +14,9 @@ from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.recovery.catalog import Catalog, SegmentFile, gap
+from neumann.recovery.catalog import NO_END, Catalog, SegmentFile, gap
 
 OPERATIONS = {"put": PUT, "delete": DELETE}
-_NO_END = 1 << 64
 _NAMES = {number: name for name, number in OPERATIONS.items()}
 
 
@@ -58,7 +57,7 @@ def _in_timeline(
     catalog: Catalog, timeline: Timeline, query: Query, wrong: list[NeumannError]
 ) -> Iterator[Entry]:
     first = catalog.index_at(timeline, query.from_ns)
-    end = catalog.index_after(timeline, query.to_ns) if query.to_ns else _NO_END
+    end = catalog.index_after(timeline, query.to_ns) if query.to_ns else NO_END
     try:
         catalog.require_warm(catalog.keys(timeline, first, end - 1))
     except ColdObject as error:
