@@ -121,7 +121,8 @@ class Rows(ABC):
         if expires_in is not None:
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
         wanted = condition(if_absent, if_revision)
-        return await self._write(command.put(table, key, command.pack_value(value), wanted))
+        plain = command.put(table, key, command.pack_value(value), wanted)
+        return await (self._write(plain) if wanted or self._starting_watches else self._commit(plain))
 
     async def delete(self, table: str, key: str, *, if_revision: int | None = None) -> int:
         """Remove a row; returns the index of the delete."""

@@ -85,7 +85,7 @@ class DirectWrites:
         if is_alone:
             replica.write_now(self, call_id, raw)
         else:
-            replica.proposer.submit(self, (call_id,), (raw,))
+            replica.proposer.submit_one(self, call_id, raw)
 
     def close(self) -> None:
         """Call it after the node has stopped, which fails all pending writes."""
@@ -93,14 +93,16 @@ class DirectWrites:
             self._timer.cancel()
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        future, _ = self.pending.pop(ids[0])
-        if not future.done():
-            future.set_result((first_index, outcomes[0] if outcomes else 0))
+        for at, call_id in enumerate(ids):
+            future, _ = self.pending.pop(call_id)
+            if not future.done():
+                future.set_result((first_index + at, outcomes[at] if outcomes else 0))
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        future, _ = self.pending.pop(ids[0])
-        if not future.done():
-            future.set_exception(error)
+        for call_id in ids:
+            future, _ = self.pending.pop(call_id)
+            if not future.done():
+                future.set_exception(error)
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
         """It submits no reads."""

@@ -36,7 +36,9 @@ be smaller, and a frame costs the same at any size: on two cores, throughput fel
 doubled."""
 _COMMAND_BYTES = 256
 """Memory that an unanswered command takes besides its own bytes."""
+_RUN_BYTES_MAX = 64 * 1024
 _Slice = tuple[Sink, Sequence[int]]
+_Run = tuple[Sink, Sequence[int], Sequence[bytes]]
 
 
 class Proposer:
@@ -58,7 +60,9 @@ class Proposer:
         )
         self._metrics = context.metrics
         self._unanswered_bytes_max = config.raft.proposal_bytes_max
-        self._queue: deque[tuple[Sink, Sequence[int], Sequence[bytes]]] = deque()
+        self._queue: deque[_Run] = deque()
+        self._run: tuple[Sink, list[int], list[bytes]] | None = None
+        self._run_limit_bytes = 0
         self._unanswered_bytes = 0
         self._specials: deque[tuple[Special, asyncio.Future[int] | None]] = deque()
         self._flush_scheduled = False
@@ -72,6 +76,10 @@ class Proposer:
 
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """Queue client commands; each id is answered through its sink exactly once."""
+        self._enqueue((sink, ids, commands))
+
+    def _enqueue(self, run: _Run) -> None:
+        sink, ids, commands = run
         cost, unanswered = _cost(commands), self._unanswered_bytes
         if unanswered and unanswered + cost > self._unanswered_bytes_max:
             text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
@@ -80,9 +88,23 @@ class Proposer:
             )
             return
         self._unanswered_bytes += cost
-        self._queue.append((sink, ids, commands))
+        self._queue.append(run)
         if not self._flush_scheduled:
             self._schedule()
+
+    def submit_one(self, sink: Sink, call_id: int, raw: bytes) -> None:
+        """`submit` for one command. Consecutive small ones of a sink are joined, which makes them cheaper to
+        frame and to answer."""
+        run, unanswered = self._run, self._unanswered_bytes + len(raw) + _COMMAND_BYTES
+        is_last = bool(self._queue) and self._queue[-1] is run
+        if run is not None and is_last and run[0] is sink and unanswered <= self._run_limit_bytes:
+            self._unanswered_bytes = unanswered
+            run[1].append(call_id)
+            run[2].append(raw)
+            return
+        self._run = run = (sink, [call_id], [raw])
+        self._run_limit_bytes = min(self._unanswered_bytes + _RUN_BYTES_MAX, self._unanswered_bytes_max)
+        self._enqueue(run)
 
     def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:
         """Create the frame of one command, which the caller must write and commit. None if the command has
@@ -287,7 +309,7 @@ class Proposer:
             self._outstanding.append(frame.header.last_index)
             self._raft.propose(frame)
 
-    def _split_front(self) -> tuple[Sink, Sequence[int], Sequence[bytes]]:
+    def _split_front(self) -> _Run:
         """Take as many commands of the first run in the queue as fit into one frame."""
         sink, ids, raws = self._queue.popleft()
         taken, size = 0, 0

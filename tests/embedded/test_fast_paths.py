@@ -17,7 +17,15 @@ import neumann.sync
 from neumann import Put
 from neumann.env import io_thread
 from neumann.env.loop_thread import LoopThread
-from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Paused, TooLarge
+from neumann.errors import (
+    BackPressure,
+    BadInput,
+    ConditionFailed,
+    NeumannError,
+    OutcomeUnknown,
+    Paused,
+    TooLarge,
+)
 from neumann.node.direct import read_now
 from neumann.raft import Raft, invariants
 from neumann.replica import applier
@@ -260,3 +268,27 @@ def test_a_call_that_the_loop_never_responds_to_ends_with_the_loop():
         assert started.wait(30)
         thread.close()
         assert isinstance(waiting.exception(timeout=30), OutcomeUnknown)
+
+
+async def test_each_concurrent_write_gets_its_own_outcome_in_order(tmp_path):
+    def put(number):
+        key = "" if number % 100 == 7 else str(number // 2)
+        return db.put("t", key, number, if_absent=True)
+
+    async with neumann.open(tmp_path) as db:
+        results = await asyncio.gather(*map(put, range(1000)), return_exceptions=True)
+        rows = {row.value: row.revision async for row in db.scan("t")}
+    assert rows == {number: results[number] for number in range(0, 1000, 2)}
+    assert sorted(rows.values()) == results[::2]
+    refused = [BadInput if number % 100 == 7 else ConditionFailed for number in range(1, 1000, 2)]
+    assert list(map(type, results[1::2])) == refused
+
+
+async def test_concurrent_writes_above_the_limit_are_refused(tmp_path):
+    async with neumann.open(tmp_path, proposal_bytes_max="1 MiB") as db:
+        puts = (db.put("t", str(number), "x" * 1000) for number in range(1000))
+        results = await asyncio.gather(*puts, return_exceptions=True)
+        written = sum(isinstance(one, int) for one in results)
+        assert 750 < written < 850 and all(isinstance(one, BackPressure) for one in results[written:])
+        assert len([row async for row in db.scan("t")]) == written
+        await db.put("t", "later", 1)
