@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,6 +23,13 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--rewrite`; see tests/raft/test_scenarios.py."""
     parser.addoption("--rewrite", action="store_true", help="write down what the scenarios do now")
+
+
+def pytest_collection_finish() -> None:
+    """Keep the modules and items of thousands of tests out of every later garbage collection."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(20_000, 10, 10)
 
 
 @pytest.fixture(scope="session")
