@@ -61,7 +61,7 @@ class Proposer:
         self._metrics = context.metrics
         self._unanswered_bytes_max = config.raft.proposal_bytes_max
         self._queue: deque[_Run] = deque()
-        self._run: tuple[Sink, list[int], list[bytes]] | None = None
+        self._run: tuple[list[int], list[bytes]] = ([], [])
         self._run_limit_bytes = 0
         self._unanswered_bytes = 0
         self._specials: deque[tuple[Special, asyncio.Future[int] | None]] = deque()
@@ -76,10 +76,6 @@ class Proposer:
 
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """Queue client commands; each id is answered through its sink exactly once."""
-        self._enqueue((sink, ids, commands))
-
-    def _enqueue(self, run: _Run) -> None:
-        sink, ids, commands = run
         cost, unanswered = _cost(commands), self._unanswered_bytes
         if unanswered and unanswered + cost > self._unanswered_bytes_max:
             text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
@@ -88,23 +84,23 @@ class Proposer:
             )
             return
         self._unanswered_bytes += cost
-        self._queue.append(run)
+        self._queue.append((sink, ids, commands))
         if not self._flush_scheduled:
             self._schedule()
 
     def submit_one(self, sink: Sink, call_id: int, raw: bytes) -> None:
         """`submit` for one command. Consecutive small ones of a sink are joined, which makes them cheaper to
         frame and to answer."""
-        run, unanswered = self._run, self._unanswered_bytes + len(raw) + _COMMAND_BYTES
-        is_last = bool(self._queue) and self._queue[-1] is run
-        if run is not None and is_last and run[0] is sink and unanswered <= self._run_limit_bytes:
+        (ids, raws), queue = self._run, self._queue
+        unanswered = self._unanswered_bytes + len(raw) + _COMMAND_BYTES
+        if queue and queue[-1][1] is ids and queue[-1][0] is sink and unanswered <= self._run_limit_bytes:
             self._unanswered_bytes = unanswered
-            run[1].append(call_id)
-            run[2].append(raw)
+            ids.append(call_id)
+            raws.append(raw)
             return
-        self._run = run = (sink, [call_id], [raw])
+        self._run = [call_id], [raw]
         self._run_limit_bytes = min(self._unanswered_bytes + _RUN_BYTES_MAX, self._unanswered_bytes_max)
-        self._enqueue(run)
+        self.submit(sink, *self._run)
 
     def frame_now(self, sink: Sink, call_id: int, raw: bytes) -> Frame | None:
         """Create the frame of one command, which the caller must write and commit. None if the command has
