@@ -40,6 +40,13 @@ class Trace:
     def read(self) -> list[Call]:
         self._strace.send(signal.SIGINT)
         self._strace.wait(10)
+        return self._finished()
+
+    def wait_for_reply(self) -> None:
+        """A client can have its reply before strace has seen that call return."""
+        self._strace.wait_until(lambda: _replies(self._finished()), 30, "the reply is traced")
+
+    def _finished(self) -> list[Call]:
         lines = [
             line
             for path in self._prefix.parent.glob(f"{self._prefix.name}.*")
@@ -51,6 +58,10 @@ class Trace:
             if found is not None and int(found["result"]) >= 0
             for begin in [float(found["begin"])]
         ]
+
+
+def _replies(calls: list[Call]) -> list[Call]:
+    return [call for call in calls if "HTTP/1.1 200" in call.arguments]
 
 
 def _is_everywhere(status: dict[str, Any]) -> bool:
@@ -73,9 +84,10 @@ def test_two_nodes_sync_the_log_before_the_reply(tmp_path: Path) -> None:
             traces[member.id] = Trace(member, tmp_path / f"trace-{member.id}")
         asked = time.time()
         assert leader.request("PUT", "/kv/t/traced", 2).status == 200
+        traces[leader.id].wait_for_reply()
         calls = {node_id: trace.read() for node_id, trace in traces.items()}
 
-    replies = [call for call in calls[leader.id] if "HTTP/1.1 200" in call.arguments]
+    replies = _replies(calls[leader.id])
     assert len(replies) == 1
     synced = {
         node_id
