@@ -356,7 +356,10 @@ def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) ->
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         time.sleep(took_s * rng.uniform(0.5, 1.0))
         process.send_signal(signal.SIGKILL)
-        killed += process.wait() == -signal.SIGKILL
+        if process.wait() == -signal.SIGKILL:
+            killed += 1
+        else:  # the first run was timed on a busier machine
+            took_s /= 2
         assert not there.exists() or there.read_bytes() == data
     assert subprocess.run(command, check=False).returncode == 0
     assert sorted(p.name for p in archive.iterdir()) == sorted([Path(node.history_path).name, there.name])
