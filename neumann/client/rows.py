@@ -122,6 +122,7 @@ class Rows(ABC):
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
         wanted = condition(if_absent, if_revision)
         plain = command.put(table, key, command.pack_value(value), wanted)
+        # `_write` adds nothing to a plain put, and its coroutine slows down thousands of concurrent ones.
         return await (self._write(plain) if wanted or self._starting_watches else self._commit(plain))
 
     async def delete(self, table: str, key: str, *, if_revision: int | None = None) -> int:
