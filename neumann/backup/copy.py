@@ -20,7 +20,7 @@ from neumann.archive.push import push
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, read_checks, verified, write_check
 from neumann.backup.extent import note_log
-from neumann.backup.known_log import open_log
+from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
 from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
@@ -91,7 +91,7 @@ def copy(
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
     held = target.backups(with_records=False)
-    here, there = _catalog(source, backups), _catalog(target, held)
+    here, there = with_histories(open_log(source), backups), with_histories(open_log(target), held)
     _check_owner(here, backups, there, held, target.location)
     present = {backup.id for backup in held if backup.is_complete}
     lost = read_losses(target)
@@ -162,14 +162,6 @@ def _check_owner(
     for one in held:
         if one.manifest is not None and digests.get(one.id) not in (None, layout_digest(one.manifest)):
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
-
-
-def _catalog(repository: RepositoryFiles, backups: list[Backup]) -> Catalog:
-    catalog = open_log(repository)
-    for backup in backups:
-        if backup.manifest is not None:
-            catalog.add_history(backup.manifest.history)
-    return catalog
 
 
 def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from neumann.backup.checks import Check, read_checks, verified
-from neumann.backup.known_log import open_log
+from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
 from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, RepositoryFiles
@@ -47,10 +47,7 @@ def take(
     Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
     """
     backups = repository.backups() if backups is None else backups
-    catalog = catalog or open_log(repository)
-    for backup in backups:
-        if backup.manifest is not None:
-            catalog.add_history(backup.manifest.history)
+    catalog = with_histories(catalog or open_log(repository), backups)
     if len(clusters := sorted(catalog.cluster_ids())) > 1:
         every = " and ".join(cluster.hex() for cluster in clusters)
         raise WrongHistory(

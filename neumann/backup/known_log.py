@@ -10,11 +10,12 @@ A month of log has 43,200 segments, so the record is packed: msgpack, then base6
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterable
 from typing import Any
 
 import msgpack
 
-from neumann.backup.repository import LOG, RepositoryFiles
+from neumann.backup.repository import LOG, Backup, RepositoryFiles
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SegmentHeader
@@ -36,6 +37,14 @@ def known_segments(repository: RepositoryFiles) -> list[KnownSegment]:
 def open_log(repository: RepositoryFiles) -> Catalog:
     """The log of the repository, with what the cache knows about it."""
     return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_segments(repository))
+
+
+def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
+    """Add the timelines that these backups name to the catalog, and return it."""
+    for backup in backups:
+        if backup.manifest is not None:
+            catalog.add_history(backup.manifest.history)
+    return catalog
 
 
 def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:

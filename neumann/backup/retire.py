@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Iterable
 from shlex import quote
 
-from neumann.backup.known_log import open_log
+from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.repository import RepositoryFiles
 from neumann.errors import Corrupt, RefusedByState, WrongHistory
 from neumann.format import manifest as manifest_format
@@ -91,11 +91,7 @@ def _highest_history(repository: RepositoryFiles) -> list[History]:
 
 
 def _catalog(repository: RepositoryFiles) -> Catalog:
-    catalog = open_log(repository)
-    for backup in repository.backups(with_records=False):
-        if backup.manifest is not None:
-            catalog.add_history(backup.manifest.history)
-    return catalog
+    return with_histories(open_log(repository), repository.backups(with_records=False))
 
 
 def _marker(timeline: Timeline) -> str:
