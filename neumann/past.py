@@ -114,7 +114,7 @@ def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
     """WrongHistory, with the plan closed, unless it reads the cluster of this data directory (R11)."""
     archived = plan.path.cut.history.cluster_id
     try:
-        own = read_identity(disk, Paths(root)).cluster_id if _exists(disk, Paths(root).identity) else b""
+        own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
         if own != archived:
             holds = f"cluster {own.hex()}" if own else "no cluster"
             raise WrongHistory(
@@ -146,26 +146,14 @@ def open_newest(disk: Disk, root: str) -> PastState:
     paths = Paths(root)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            if _exists(disk, paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
+            if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
                 return _open(disk, paths.store, manifest)
-            if (
-                _exists(disk, paths.snapshots)
-                and (found := newest_complete(disk, paths.snapshots)) is not None
-            ):
+            if disk.exists(paths.snapshots) and (found := newest_complete(disk, paths.snapshots)) is not None:
                 return open_snapshot(disk, found.path)
         except FileNotFoundError:
             if attempt == _ATTEMPTS:
                 raise
     raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")
-
-
-def _exists(disk: Disk, path: str) -> bool:
-    """Unlike `disk.exists`, this raises PermissionError if a directory on the path cannot be entered."""
-    try:
-        disk.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    return True
 
 
 def _open(disk: Disk, directory: str, manifest: Manifest, time_ns: int = 0) -> PastState:

@@ -57,7 +57,7 @@ class Call:
     def config(self) -> Config | None:
         """The configuration of the node on this machine, or None."""
         named = self.config_path, os.environ.get("NEUMANN_CONFIG"), os.environ.get("NEUMANN_NODE__ID")
-        if any(named) or os.path.exists(settings.DEFAULT_PATH):
+        if any(named) or settings.has_default():
             return settings.read_config(self.config_path, {})
         return None
 

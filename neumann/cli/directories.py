@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
 import re
 import time
 from collections.abc import Iterator, Mapping
@@ -290,7 +289,7 @@ def changing(root: str) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         paths, now = Paths(root), _member_in(root)
-        if os.path.exists(paths.journal):
+        if RealDisk().exists(paths.journal):
             text, remedy = f"the state in {root} is being replaced", "start the node: it finishes that first"
         elif now == before:
             text, remedy = f"raft/ and store/ of {root} are unchanged", "run the command again"
@@ -305,7 +304,7 @@ def _member_in(root: str) -> bytes:
     """The identity of the member whose state lies there; b"" for none. Each new state has another one."""
     paths = Paths(root)
     try:
-        return read_file(RealDisk(), paths.identity) if os.path.exists(paths.vote) else b""
+        return read_file(RealDisk(), paths.identity) if RealDisk().exists(paths.vote) else b""
     except (OSError, Corrupt):
         return b""
 

@@ -22,9 +22,18 @@ def config_path(path: str | None) -> str | None:
     """The file to read: `path`, NEUMANN_CONFIG, or the default one if it exists."""
     if path == "":
         raise ConfigError("--config is empty", remedy="is a shell variable unset?")
-    return (
-        path or os.environ.get("NEUMANN_CONFIG") or (DEFAULT_PATH if os.path.exists(DEFAULT_PATH) else None)
-    )
+    return path or os.environ.get("NEUMANN_CONFIG") or (DEFAULT_PATH if has_default() else None)
+
+
+def has_default() -> bool:
+    """Whether the default file applies. Its directory is closed to users who don't operate that node."""
+    try:
+        os.stat(DEFAULT_PATH)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return False
+    except OSError as error:
+        raise ConfigError(f"{DEFAULT_PATH} can't be read: {error.strerror}") from error
+    return True
 
 
 def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:

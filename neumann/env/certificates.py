@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from neumann.config import NODE_ID
+from neumann.env.disk import exists
 from neumann.errors import BadInput, StorageFailed
 
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -93,7 +94,7 @@ def _is_ip(host: str) -> bool:
 
 def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     """The authority in this directory; a new one if there is none."""
-    if os.path.exists(f"{path}/ca.key") or os.path.exists(f"{path}/ca.pem"):
+    if exists(f"{path}/ca.key") or exists(f"{path}/ca.pem"):
         return _read_authority(path)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
@@ -158,7 +159,7 @@ def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
 def _write(path: str, data: bytes, mode: int) -> None:
     """Replace the file atomically: a node may read it at any time."""
     part = f"{path}.part"
-    if os.path.lexists(part):
+    if exists(part):
         os.unlink(part)
     with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)

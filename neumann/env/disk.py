@@ -69,6 +69,15 @@ def _sync(fd: int, usual: Callable[[int], None]) -> None:
     usual(fd)
 
 
+def exists(path: str) -> bool:
+    """Whether anything has that name. Unlike `os.path.lexists`, this raises the error of a failed lookup."""
+    try:
+        os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError, ValueError):  # no name contains a NUL
+        return False
+    return True
+
+
 class RealFile:
     """A file descriptor; see interfaces.File."""
 
@@ -153,7 +162,7 @@ class RealDisk:
         return RealFile(fd)
 
     def exists(self, path: str) -> bool:
-        return os.path.lexists(path)
+        return exists(path)
 
     def stat(self, path: str) -> FileStat:
         found = os.stat(path)
@@ -172,7 +181,7 @@ class RealDisk:
             return []
 
     def make_dirs(self, path: str) -> None:
-        if os.path.isdir(path):
+        if exists(path) and os.path.isdir(path):
             return
         parent = os.path.dirname(path)
         self.make_dirs(parent)
@@ -261,11 +270,18 @@ def inherit_owner(path: str) -> None:
         os.close(fd)
 
 
+def raise_unless_gone(error: OSError) -> None:
+    """For `os.walk`, which ignores all errors by default. The walks protect against what root does, and root
+    is denied nothing; other users can't list lost+found."""
+    if not isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError):
+        raise error
+
+
 def link_out_of(root: str, names: re.Pattern[str] = re.compile(".*")) -> str:
     """A symbolic link below this directory that leads out of it; "" if there is none. The directory itself
     may be reached through a link. Directly in it, only these `names` count."""
     inside = os.path.realpath(root)
-    for directory, below, files in os.walk(inside):
+    for directory, below, files in os.walk(inside, onerror=raise_unless_gone):
         if directory == inside:
             below[:], files[:] = (list(filter(names.fullmatch, some)) for some in (below, files))
         for name in (*below, *files):

@@ -120,7 +120,7 @@ class Files(Openable, Protocol):
     """
 
     def exists(self, path: str) -> bool:
-        """Whether anything has that name; a dangling link counts."""
+        """Whether anything has that name; a dangling link counts. A failed lookup raises its error."""
         ...
 
     def stat(self, path: str) -> FileStat:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from neumann.env.disk import link_out_of
+from neumann.env.disk import link_out_of, raise_unless_gone
 from neumann.errors import BadInput, RefusedByState
 from neumann.format import names
 
@@ -41,7 +41,7 @@ def give_to_owner(root: str) -> None:
     if os.geteuid() != 0:
         return
     owner = os.stat(root)
-    for directory, below, files in os.walk(root):
+    for directory, below, files in os.walk(root, onerror=raise_unless_gone):
         if directory == root:
             below[:] = [name for name in below if name in names.OURS]
             files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]

@@ -241,7 +241,10 @@ class SimDisk:
         return SimFile(self, self._file(path), path, write)
 
     def exists(self, path: str) -> bool:
-        return self._find(path, follow=False) is not None
+        try:
+            return self._find(path, follow=False) is not None
+        except NotADirectoryError:
+            return False
 
     def stat(self, path: str) -> FileStat:
         node = self._node(path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from itertools import islice
 
 import click
@@ -22,9 +21,10 @@ from neumann.errors import Corrupt, NotFound
 def inspect(call: Call, path: str, entries: bool, limit: int | None) -> None:
     """Print the content of a segment, table file, manifest, history, vote, sync mark, identity or journal."""
     path = settings.absolute(path)
-    if not os.path.isfile(path):
+    disk = RealDisk()
+    if not disk.exists(path) or disk.stat(path).kind != "file":
         raise NotFound(f"{path} is not a file")
-    found = inspect_file(RealDisk(), path, entries=entries)
+    found = inspect_file(disk, path, entries=entries)
     items = list(islice(found.items, limit))
     body = {"kind": found.kind, **found.fields, "items": items}
     call.show(body, lambda: _inspection_text(found.kind, found.fields, items))
