@@ -1,6 +1,7 @@
 """What each release promised: its stored data opens, and its public surface is still there.
 
 vN.tar.gz has the data of three nodes and their archive, vN-surface.json the facts of the surface.
-`python -m tests.released vN` writes both with the code of this checkout. repositories-v2.tar.gz has what
-`protect` wrote over two timelines, in a directory and as the objects of a bucket.
+`python -m tests.released vN` writes both with the code of this checkout. repositories-vN.tar.gz has what
+`protect` wrote over two timelines, in a directory and as the objects of a bucket. embedded-vN.tar.gz has the
+stores of test_embedded.py.
 """

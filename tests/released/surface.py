@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 
 import neumann
+import neumann.errors
 import neumann.sync
 from neumann.cli.commands import group
 from neumann.config import Config
@@ -79,7 +80,8 @@ def _signature(function: object) -> dict[str, str]:
 
 
 def _errors() -> Iterator[tuple[str, Fact]]:
-    for error in (NeumannError, *all_error_classes().values()):
+    public = [error for _, error in inspect.getmembers(neumann.errors, inspect.isclass)]
+    for error in {*all_error_classes().values(), *(one for one in public if issubclass(one, NeumannError))}:
         codes = {key: str(getattr(error, key)) for key in ("code", "exit_code", "http_status")}
         bases = {f"is a {base.__name__}": "yes" for base in error.__mro__[1:-1]}
         yield f"error {error.__name__}", codes | bases

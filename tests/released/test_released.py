@@ -18,13 +18,14 @@ STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.
 
 
 def test_the_files_of_every_release_are_there() -> None:
-    assert [path.name for path in STORED] == ["v1.tar.gz", "v2.tar.gz"]
-    assert [path.name for path in SURFACES] == ["v1-surface.json", "v2-surface.json"]
+    assert [path.name for path in STORED] == ["v1.tar.gz", "v2.tar.gz", "v3.tar.gz"]
+    assert [path.name for path in SURFACES] == ["v1-surface.json", "v2-surface.json", "v3-surface.json"]
 
 
 @pytest.mark.parametrize("layout", ["repo", "bucket"])
-def test_a_protected_repository_is_intact_and_restores(layout: str, tmp_path: Path) -> None:
-    must(["tar", "-xzf", HERE / "repositories-v2.tar.gz", "-C", tmp_path])
+@pytest.mark.parametrize("release", ["v2", "v3"])
+def test_a_protected_repository_is_intact_and_restores(release: str, layout: str, tmp_path: Path) -> None:
+    must(["tar", "-xzf", HERE / f"repositories-{release}.tar.gz", "-C", tmp_path])
     expected, repo = (
         json.loads((tmp_path / "expected.json").read_text()),
         neumann.Repository(tmp_path / layout),
