@@ -55,7 +55,8 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     daemon.on_stop_signals(applications.stop.set)
     daemon.on_reload_signal(lambda: None)
     loop = asyncio.get_running_loop()
-    await loop.create_unix_server(applications.accept, sock=daemon.take_over(control_fd, lock_fd))
+    listening = daemon.take_over(control_fd, lock_fd)
+    _control = await loop.create_unix_server(applications.accept, sock=listening)  # closes if it is collected
     exit_if_replaced = daemon.replacement_guard(data_dir)
     guard = loop.create_task(_when_set(applications.stop, exit_if_replaced))  # waits first, so runs first
     heartbeat = loop.create_task(_send_heartbeats(applications))
