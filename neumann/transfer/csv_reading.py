@@ -35,17 +35,22 @@ _TITLE_ROWS_MAX = 20
 _UNNAMED = "unnamed"
 """What --key calls a first column without a name, as pandas and R write for their row labels."""
 
-_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][-+]\d+)?")
+_EXPONENT = r"([eE][-+]\d+)?"
+"""1e5 is text, because it may be an id."""
+_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?" + _EXPONENT)
+_INTEGERS = range(-(2**63), 2**64)
 _DIGITS_MAX = 17
-"""A float keeps no more. A longer number is text, as is 1e5, which may be an id."""
-_NUMBER_CHARS_MAX = 40
+"""The significant digits of a float. A longer number is text, unless all its digits are those of a float."""
+_NUMBER_CHARS_MAX = 400
+"""The largest float has 309 digits before its point."""
+_NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 _TRUTH = {"true": True, "false": False}
 _GROUPS = {
-    ",": re.compile(r"[-+]?(\d+|\d{1,3}([.' \u00a0\u202f]\d{3})+)(,\d+)?"),
-    ".": re.compile(r"[-+]?(\d+|\d{1,3}([,' \u00a0\u202f]\d{3})+)(\.\d+)?"),
+    ",": re.compile(r"[-+]?(\d+|\d{1,3}([.' \u00a0\u202f]\d{3})+)(,\d+)?" + _EXPONENT),
+    ".": re.compile(r"[-+]?(\d+|\d{1,3}([,' \u00a0\u202f]\d{3})+)(\.\d+)?" + _EXPONENT),
 }
 """Numbers with this decimal mark, with or without thousands separators."""
-_COMMA = re.compile(r"[-+]?\d[\d.,' \u00a0\u202f]*,\d+|[-+]?\d{1,3}(\.\d{3}){2,}")
+_COMMA = re.compile(r"[-+]?\d[\d.,' \u00a0\u202f]*,\d+([eE][-+]\d+)?|[-+]?\d{1,3}(\.\d{3}){2,}")
 """3,5 or 1.234,56 or 1,234 or 1.234.567: a number whose value depends on the locale."""
 _POINT = re.compile(r"[-+]?\d{1,3}\.\d{3}")
 """1.234, which is above a thousand in many files with semicolons."""
@@ -303,10 +308,20 @@ def _parse(cell: str, decimal: str | None) -> Any:
         return values.parse(cell.encode(errors="surrogateescape"))
     if cell.lower() in _TRUTH:
         return _TRUTH[cell.lower()]
+    if cell in _NOT_FINITE:
+        return values.plain(float(cell))
     cell = _number_text(cell, decimal) if len(cell) <= _NUMBER_CHARS_MAX else ""
-    if not _NUMBER.fullmatch(cell) or sum(map(str.isdigit, cell)) > _DIGITS_MAX:
-        raise BadInput("this is text")
-    return values.parse(cell.encode())
+    if _NUMBER.fullmatch(cell) and _is_kept(number := values.parse(cell.encode()), cell):
+        return number
+    raise BadInput("this is text")
+
+
+def _is_kept(number: float, written: str) -> bool:
+    """Whether a row can hold the number without losing digits that mean something."""
+    if isinstance(number, int):
+        return number in _INTEGERS
+    digits = len(re.sub(r"[eE].*|\D", "", written).strip("0"))
+    return digits <= _DIGITS_MAX or Decimal(f"{number:.{digits - 1}e}") == Decimal(written)
 
 
 def _number_text(cell: str, decimal: str | None) -> str:
@@ -315,4 +330,4 @@ def _number_text(cell: str, decimal: str | None) -> str:
         return cell
     if not _GROUPS[decimal].fullmatch(cell):
         return ""
-    return re.sub(r"[^-+\d,.]" + (r"|\." if decimal == "," else "|,"), "", cell).replace(",", ".")
+    return re.sub(r"[^-+\d,.eE]" + (r"|\." if decimal == "," else "|,"), "", cell).replace(",", ".")

@@ -1,0 +1,95 @@
+"""Export followed by import gives the same rows, and every number that Python writes is read as that number."""
+
+import io
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from neumann.errors import BadInput
+from neumann.format import values
+from neumann.format.command import pack_value, row_key, unpack_value
+from neumann.format.history import History
+from neumann.store.view import View
+from neumann.transfer.export import export_rows
+from neumann.transfer.importing import Import
+from neumann.transfer.records import Reading
+from neumann.transfer.sources import ViewSource
+
+NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=6)
+NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats()
+VALUES = st.recursive(
+    st.none() | st.booleans() | NUMBERS | st.text(max_size=6) | st.binary(max_size=4),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES | st.integers(0, 9), inner, max_size=3),
+    max_leaves=5,
+)
+CELLS = {
+    "number": NUMBERS,
+    "flag": st.booleans(),
+    "list": st.lists(VALUES, max_size=2),
+    "text": st.text(min_size=1, max_size=8),
+}
+examples = settings(max_examples=100, deadline=None, derandomize=True)
+
+
+class Rows(dict):
+    """A destination in memory."""
+
+    def write(self, puts):
+        self.update({put.key: unpack_value(values.from_json(put.value)) for put in puts})
+        return {}
+
+    def keys_from(self, table, start):
+        return [key for key in self if key >= start]
+
+
+def imported(text, **reading):
+    rows = Rows()
+    counts = Import(rows, lambda notice: None).run(io.BytesIO(text.encode()), Reading("t", **reading))
+    assert not counts.refused
+    return rows
+
+
+def exported(rows, **options):
+    view = View({row_key("t", key): (pack_value(value), 1, 1) for key, value in rows.items()}, (), ())
+    lines = []
+    export_rows(ViewSource(view, History("", ()), 1), ["t"], lines.append, **options)
+    return "".join(lines)
+
+
+@examples
+@given(st.dictionaries(NAMES, VALUES, min_size=1, max_size=4))
+def test_json_lines(rows):
+    assert repr(sorted(imported(exported(rows)).items())) == repr(sorted(rows.items()))
+
+
+@examples
+@given(st.dictionaries(NAMES, st.fixed_dictionaries({}, optional=CELLS), min_size=1, max_size=4))
+def test_csv(rows):
+    """CSV has no types, so one cell has to show that the column `text` is text."""
+    rows["a text"] = {"text": "x"}
+    back = imported(exported(rows, as_csv=True))
+    assert back.keys() == rows.keys()
+    for key, fields in rows.items():
+        assert repr(sorted(back[key].items())) == repr(sorted(fields.items()))
+
+
+@examples
+@given(st.floats(), st.sampled_from(["%r", "%.17g", "%.18e", "%.6f", "%.20f", "%g"]), st.sampled_from(".,"))
+def test_floats_in_the_usual_formats(number, form, mark):
+    cell = form % number
+    text = f"key\tn\na\t{cell.replace('.', mark)}\nb\t0{mark}5\n"
+    for decimal in {mark, "," if mark == "," else None}:
+        back = imported(text, decimal=decimal)
+        assert back["b"] == {"n": 0.5}
+        assert repr(float(back["a"]["n"]) + 0) == repr(float(cell) + 0)
+
+
+@pytest.mark.parametrize("cell", [str(2**64), "0.12345678901234567890123", "1e5", "1e+999", "007", "Nan"])
+def test_what_a_number_would_change_is_text(cell):
+    assert imported(f"key,n\na,{cell}\nb,1\n") == {"a": {"n": cell}, "b": {"n": "1"}}
+
+
+def test_a_decimal_comma_with_an_exponent_is_not_guessed():
+    with pytest.raises(BadInput):
+        imported("key;n\na;1,5e-07\n")
