@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import json
 import string
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from typing import Any
 
 from neumann.errors import BadInput
-from neumann.format.command import row_key, table_end, unpack_value
+from neumann.format.command import pack_value, row_key, table_end, unpack_value
 from neumann.format.table import Columns
 from neumann.format.values import plain
 from neumann.store.view import View
@@ -81,6 +81,17 @@ def cell(value: Any) -> SqlValue:
         case None | str() | float() | bytes():
             return value
     return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
+
+
+def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
+    """Those of these fixed columns that one of the values has as a field. Decodes only likely values."""
+    packed = [(column, pack_value(column)) for column in columns]
+    return {
+        column
+        for value in values
+        for column, name in packed
+        if value and name in value.lower() and column in map(fold, fields_of(value))
+    }
 
 
 def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt) -> list[str] | None:

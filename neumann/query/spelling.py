@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache
+from itertools import chain
 
 from neumann.query.columns import column_of, fold
 
@@ -49,9 +50,19 @@ def names_in(sql: str) -> Iterator[str]:
     yield from texts
 
 
-def without_comments(sql: str) -> str:
-    """The statement with a space in place of each comment."""
-    return _tokens().sub(lambda token: " " if token["comment"] else token[0], sql)
+def words_of(sql: str) -> Iterator[tuple[str, int]]:
+    """(token, its end) for all but spaces and comments. A bare word is in lower case; quotes are kept."""
+    end = 0
+    for token in chain(_tokens().finditer(sql), [None]):
+        start = token.start() if token else len(sql)
+        yield from ((sign, at) for at, sign in enumerate(sql[end:start], end + 1) if not sign.isspace())
+        if token and token["bare"]:
+            end = token.end("bare")
+            yield fold(token["bare"]), end
+        elif token:
+            end = token.end()
+            if not token["comment"]:
+                yield token[0], end
 
 
 def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:

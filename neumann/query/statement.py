@@ -6,7 +6,7 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
    read. A `*` in the statement reads the column of that name.
 2. If some row, mostly the first, has each of these columns, the names can mean nothing else: the statement
    runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
-   all of its fields, and SQLite validates the statement by them.
+   all of its fields, and SQLite validates the statement by them. A NATURAL JOIN always needs that scan.
 
 SQLite gets only the tables that the statement spells, because each one costs time. If it misses one, the
 table may have its name in another case.
@@ -16,15 +16,15 @@ A result is complete, or there is none: a result above a limit is an error.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format.command import prefix_end, row_key, table_end
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
-from neumann.query import spelling
+from neumann.query import spelling, syntax
 from neumann.query.columns import (
     COLUMNS_MAX,
     FIXED,
@@ -64,6 +64,17 @@ class QueryResult(NamedTuple):
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
 
 
+class _WarnedResult(QueryResult):
+    """Programs unpack a QueryResult, so it cannot get a fourth item."""
+
+    warnings: list[str]
+
+
+def warnings_of(result: QueryResult) -> list[str]:
+    """What to tell the author of the statement, for a result of `run` in this process."""
+    return result.warnings if isinstance(result, _WarnedResult) else []
+
+
 def run(view: View, index: int, sql: str, params: Params, *, rows_max: int, check: Interrupt) -> QueryResult:
     """Run one statement over `view`, the state at `index`.
 
@@ -84,16 +95,29 @@ def _run(
 ) -> QueryResult:
     tables = _tables_spelled(view, sql, check)
     marked: set[str] = set()
-    is_collected = False
+    is_collected, takes_constraints = False, True
+    shielded = syntax.shield(sql)
     while True:
         check()
-        text = spelling.mark(sql, [*spelling.tables_of(tables), *marked], engine.keywords)
+        text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
         known = {} if is_collected else _fields_named(engine, view, tables, text, bindings, check)
-        database = _Database(view, tables, text, check, known, marked)
+        database = _Database(view, tables, text, check, known, marked, takes_constraints)
         try:
-            with closing(database.connect(engine)) as connection:
+            with database.connect(engine) as connection:
+                _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
+                database.watch_fixed_columns()
                 columns, rows = _execute(connection, text, bindings, rows_max)
-            return QueryResult([spelling.plain(column) for column in columns], rows, index)
+            result = QueryResult([_as_written(column) for column in columns], rows, index)
+            if warnings := database.warnings():
+                result = _WarnedResult(*result)
+                result.warnings = warnings
+            return result
+        except UnicodeDecodeError as error:
+            # apsw cannot pass such text to Python. If it was only a constraint, SQLite can do without us.
+            if not takes_constraints:
+                what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
+                raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
+            takes_constraints = False
         except spelling.SameName as found:
             is_collected = True
             marked.update(found.columns)
@@ -201,16 +225,13 @@ def _fields_named(
     """Table -> the fields that the statement reads of it. A table is missing if its fields have to be
     collected."""
     words = [*_words(sql), _STAR]
-    if len(words) > COLUMNS_MAX:
+    joined = syntax.join_columns(sql)
+    if len(words) > COLUMNS_MAX or joined is None:
         return {}
-    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), ())
+    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), False)
     try:
-        with closing(database.connect(engine)) as connection:
-            cursor = connection.cursor()
-            cursor.exec_trace = lambda *_: False
-            cursor.execute(sql, bindings)
-    except engine.ExecTraceAbort:
-        pass
+        with database.connect(engine) as connection:
+            _prepare(engine, connection, sql, bindings)
     except engine.SQLError:
         return {}
     except engine.Error as error:
@@ -219,7 +240,7 @@ def _fields_named(
     for table in database.declared:
         read = database.reads.get(table, set())
         if _STAR not in read:
-            found = find_fields(view, table, {fold(column) for column in read} - {*FIXED, ""}, check)
+            found = find_fields(view, table, {*map(fold, read), *joined} - {*FIXED, ""}, check)
             if found is None:
                 return {}
             known[table] = found
@@ -245,6 +266,7 @@ class _Database:
         check: Interrupt,
         fields: Mapping[str, Sequence[str]],
         marked: Collection[str],
+        takes_constraints: bool,
     ) -> None:
         self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
         self.declared: dict[str, list[str]] = {}
@@ -255,9 +277,14 @@ class _Database:
         self._fields = fields
         self._marked = marked
         self._spelled = frozenset(spelling.names_in(sql))
+        self._takes_constraints = takes_constraints
+        self._virtual: list[VirtualTable] = []
+        self._connections = ExitStack()
+        self._scratch: apsw.Connection | None = None
 
-    def connect(self, engine: Any) -> apsw.Connection:
-        """A connection, which the caller closes."""
+    @contextmanager
+    def connect(self, engine: Any) -> Iterator[apsw.Connection]:
+        """The connection for the statement."""
         connection: apsw.Connection = engine.Connection(":memory:")
         connection.limit(engine.SQLITE_LIMIT_LENGTH, _CELL_BYTES_MAX)
         connection.config(engine.SQLITE_DBCONFIG_DQS_DML, 0)  # "x" is a name and never a text
@@ -278,7 +305,27 @@ class _Database:
 
         connection.authorizer = authorize
         connection.set_progress_handler(self._progress, _CHECK_STEPS)
-        return connection
+        with self._connections, closing(connection):
+            yield connection
+
+    def watch_fixed_columns(self) -> None:
+        """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
+        the first row of each table, and in the rows that it reads."""
+        spelled = {*map(fold, self._spelled)}
+        for table in self._virtual:
+            used = spelled & {*FIXED} & self.reads.get(table.name, set())
+            table.watched = {column for column in used if f"_{column}" not in spelled}
+            if table.watched:
+                first = self.view.scan(row_key(table.name, ""), table_end(table.name), limit=1)
+                table.watch([version[0] for _, version in first])
+
+    def warnings(self) -> list[str]:
+        """One line for each field that was found."""
+        return [
+            f"{column} is the built-in column; the field {column} of {table.name} is the column _{column}"
+            for table in self._virtual
+            for column in sorted(table.hidden)
+        ]
 
     def tables_here(self) -> str:
         """The remedy after a wrong table name."""
@@ -298,12 +345,34 @@ class _Database:
         if not twins <= {*self._marked}:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
-        table = VirtualTable(self.view, name, fields, self.sql)
+        scratch = self._scratch_database if self._takes_constraints else None
+        table = VirtualTable(self.view, name, fields, self.sql, self._check, scratch)
+        self._virtual.append(table)
         return table.declaration, table
+
+    def _scratch_database(self) -> apsw.Connection:
+        if self._scratch is None:
+            self._scratch = self._connections.enter_context(closing(_engine().Connection("")))
+            self._scratch.execute("PRAGMA journal_mode = OFF; BEGIN")
+            self._scratch.set_progress_handler(self._progress, _CHECK_STEPS)
+        return self._scratch
 
     def _progress(self) -> bool:
         self._check()
         return False
+
+
+def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) -> None:
+    """Plan the statement without running it."""
+    cursor = connection.cursor()
+    cursor.exec_trace = lambda cursor, *_: not cursor.has_vdbe
+    with suppress(engine.ExecTraceAbort):
+        cursor.execute(sql, bindings, can_cache=False)
+
+
+def _as_written(text: str) -> str:
+    """A part of the statement without what was inserted into it."""
+    return spelling.plain(text).replace(syntax.SHIELD, "")
 
 
 def _execute(
@@ -316,7 +385,9 @@ def _execute(
         nonlocal statements
         statements += cursor.has_vdbe
         if statements > 1:
-            raise BadInput(f"a second statement begins at {text.strip()!r:.40}", remedy="one at a time")
+            raise BadInput(
+                f"a second statement begins at {_as_written(text).strip()!r:.40}", remedy="one at a time"
+            )
         if cursor.has_vdbe:
             columns.extend(column[0] for column in cursor.get_description())
             _check_repeated(len(columns), sql, bindings)
@@ -367,7 +438,7 @@ def _message(error: Exception) -> str:
 
 def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
     """An error of SQLite as an error of ours, with a remedy."""
-    text = spelling.plain(_message(error))
+    text = _as_written(_message(error))
     if "..." in database.sql and "syntax error" in text:
         remedy = f"write a table's name in place of ...; {database.tables_here()}"
         return BadInput(f"SQL: {text}", remedy=remedy)
@@ -385,7 +456,7 @@ def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError
         return TooLarge(f"SQL: {text}")
     if isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError):
         what = f"SQLite can't use its temporary file for this query: {text}"
-        return NeumannError(what, remedy="free disk space in /tmp, or sort and group less")
+        return NeumannError(what, remedy="free disk space in /tmp, or join, sort and group less")
     return BadInput(f"SQL: {text}")
 
 

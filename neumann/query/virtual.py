@@ -1,47 +1,83 @@
 """One table for SQLite: a virtual table without rowids, with the key as its primary key.
 
-A comparison of the key by = < <= > >= IN becomes a lookup or a range, and ORDER BY key needs no sort. A value
-is decoded when SQLite reads one of its cells. The methods are those of SQLite's virtual table interface, in
-the order in which apsw calls them.
+A comparison of the key by = < <= > >= IN becomes a lookup or a range, and ORDER BY key needs no sort. Any
+other equality uses a JoinIndex if it is repeated. A value is decoded when SQLite reads one of its cells. The
+capitalized methods are those of SQLite's virtual table interface, in the order in which apsw calls them.
 """
 
 from __future__ import annotations
 
-import re
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.format.command import row_key, split_row_key, table_end
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
-from neumann.query.columns import FIXED, SqlValue, cell, fields_of, fold, fold_of
-from neumann.query.spelling import SameName, columns_of, names_in, without_comments
+from neumann.query.columns import FIXED, Interrupt, SqlValue, cell, fields_of, fold, fold_of, hidden_fields
+from neumann.query.join_index import JoinIndex
+from neumann.query.spelling import SameName, columns_of, names_in
 from neumann.store.view import View
 
 if TYPE_CHECKING:
     import apsw
 
 _KEY, _REVISION, _FIRST_FIELD = 0, 1, len(FIXED)
-_OPERATORS: Mapping[int, str] = {2: "eq", 4: "gt", 8: "le", 16: "lt", 32: "ge"}
-"""SQLITE_INDEX_CONSTRAINT_EQ, GT, LE, LT, GE."""
+_OPERATORS: Mapping[int, str] = {2: "eq", 4: "gt", 8: "le", 16: "lt", 32: "ge", 72: "is"}
+"""SQLITE_INDEX_CONSTRAINT_EQ, GT, LE, LT, GE and IS."""
 
 _CONSTRAINTS_MAX = 32
-_ROW_IN = re.compile(r"\)\s*IN\b", re.IGNORECASE)
-"""SQLite shows IN as = after this many constraints, and always in `(key, a) IN (...)`. It then asks for the
-rows of each value separately. If such a result had a row too many, that row could match another value, and
-the result would have it twice. So these constraints are not taken."""
+"""SQLite presents IN as = after this many constraints, which has the faults that syntax.shield describes."""
+
+_INFINITIES = (math.inf, -math.inf)
+"""The only numbers whose text, Inf, does not convert back: an index would miss that key."""
 
 _ROWS_GUESSED = 1_000_000
 """A fixed guess: only the proportions of the costs matter."""
 
 
-class VirtualTable:
-    """A table for one statement, with the fields that the statement may name."""
+class _Constraint(NamedTuple):
+    column: int
+    operator: str
+    collation: str
 
-    def __init__(self, view: View, name: str, fields: Sequence[str], sql: str) -> None:
+    @property
+    def is_on_key(self) -> bool:
+        """Whether the store's order of keys can serve it."""
+        return self.column == _KEY and self.collation == "BINARY"
+
+    @property
+    def is_equality(self) -> bool:
+        """Whether a JoinIndex can serve it."""
+        return self.operator in ("eq", "is")
+
+
+class VirtualTable:
+    """A table for one statement, with the fields that the statement may name.
+
+    `scratch` returns the database for indexes; with None, no constraint is taken. `watched` are the fixed
+    columns that the statement uses. One moves to `hidden` when a row has a field of its name.
+    """
+
+    def __init__(
+        self,
+        view: View,
+        name: str,
+        fields: Sequence[str],
+        sql: str,
+        check: Interrupt,
+        scratch: Callable[[], apsw.Connection] | None,
+    ) -> None:
         self.view = view
         self.name = name
+        self.plans: list[tuple[_Constraint, ...]] = []
+        self.watched: set[str] = set()
+        self.hidden: set[str] = set()
+        self._check = check
+        self._scratch = scratch
+        self._indexes: dict[tuple[_Constraint, ...], JoinIndex] = {}
+        self._constants: dict[tuple[_Constraint, ...], set[int]] = {}
         self.fields = fields
         self.folds = [fold_of(field) for field in fields]
         count = Counter(self.folds)
@@ -51,7 +87,6 @@ class VirtualTable:
             spelled.setdefault(fold(word), []).append(word)
         self.spellings = [spelled.get(one, []) if count[one] == 1 else [] for one in self.folds]
         """How the statement spells each field that SQL can't take for another one."""
-        self._may_be_row_in = _ROW_IN.search(without_comments(sql)) is not None
 
     @property
     def declaration(self) -> str:
@@ -61,29 +96,59 @@ class VirtualTable:
         return f"CREATE TABLE rows({', '.join(columns)}) WITHOUT ROWID"
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:
-        """Take the constraints on the key. SQLite checks every row again, so an unused one does no harm."""
-        operators: list[str] = []
-        for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
-            operator = _OPERATORS.get(info.get_aConstraint_op(number))
-            if (
-                operator is not None
-                and info.get_aConstraint_iColumn(number) == _KEY
-                and info.get_aConstraint_usable(number)
-                and info.get_aConstraint_collation(number) == "BINARY"
-            ):
-                if info.get_aConstraintUsage_in(number):
-                    operator = "in"
-                    info.set_aConstraintUsage_in(number, True)
-                elif operator == "eq" and self._may_be_row_in:
-                    continue
-                operators.append(operator)
-                info.set_aConstraintUsage_argvIndex(number, len(operators))
-        rows = 1 if {"eq", "in"} & {*operators} else _ROWS_GUESSED >> 2 * min(len(operators), 2)
-        info.idxStr, info.estimatedRows, info.estimatedCost = " ".join(operators), rows, 10.0 * rows
+        """Take constraints on the key, and equalities. SQLite checks every row again, so extra rows do no
+        harm.
+
+        A constraint that is usable in every join order compares with a constant, and says little about the
+        number of rows. That is known only after one preparation of the statement.
+        """
+        offered: dict[int, _Constraint] = {}
+        for number in range(min(info.nConstraint, _CONSTRAINTS_MAX) if self._scratch else 0):
+            if operator := _OPERATORS.get(info.get_aConstraint_op(number)):
+                operator = "in" if info.get_aConstraintUsage_in(number) else operator
+                collation = info.get_aConstraint_collation(number).upper()
+                one = _Constraint(info.get_aConstraint_iColumn(number), operator, collation)
+                if one.is_on_key or one.is_equality:
+                    offered[number] = one
+        taken = {number: one for number, one in offered.items() if info.get_aConstraint_usable(number)}
+        constants = self._constants.setdefault(tuple(offered.values()), set(taken))
+        constants.intersection_update(taken)
+        for position, (number, one) in enumerate(taken.items(), 1):
+            info.set_aConstraintUsage_argvIndex(number, position)
+            if one.operator == "in":
+                info.set_aConstraintUsage_in(number, True)
+        joins = sum(one.is_equality and number not in constants for number, one in taken.items())
+        rows = 4 + 96 // joins if joins else _ROWS_GUESSED >> 2 * min(len(taken), 2)
+        if any(one.is_on_key and (one.is_equality or one.operator == "in") for one in taken.values()):
+            rows = 1
+        info.idxStr, info.estimatedRows, info.estimatedCost = str(len(self.plans)), rows, 10.0 * rows
+        self.plans.append(tuple(taken.values()))
         if info.nOrderBy and info.get_aOrderBy_iColumn(0) == _KEY:
             info.orderByConsumed = True  # keys are unique, so further columns in ORDER BY change nothing
             info.idxNum = int(info.get_aOrderBy_desc(0))
         return True
+
+    def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex:
+        """The index for these equalities. It outlives cursors, because each run of a subquery opens one."""
+        if constraints not in self._indexes:
+            assert self._scratch is not None
+            columns = [one.column for one in constraints]
+
+            def cells(rows: Columns) -> Iterator[list[SqlValue]]:
+                self._check()
+                return Cursor(self).cells(rows, columns)
+
+            runs = self.view.runs(row_key(self.name, ""), table_end(self.name), blocks_per_read=1)
+            name = f"t{id(self)}_{len(self._indexes)}"
+            collations = [one.collation for one in constraints]
+            self._indexes[constraints] = JoinIndex(self._scratch, name, collations, runs, cells)
+        return self._indexes[constraints]
+
+    def watch(self, values: Sequence[bytes | None]) -> None:
+        """Look for fields in these values that a watched column hides."""
+        if self.watched:
+            self.hidden |= hidden_fields(values, self.watched)
+            self.watched -= self.hidden
 
     def Open(self) -> Cursor:
         """A cursor for one reading of the table."""
@@ -108,21 +173,29 @@ class Cursor:
         self._fields: dict[str, Any] | None = None
         self._by_fold: dict[str, Any] | None = None
 
-    def Filter(self, reverse: int, operators: str, arguments: Sequence[SqlValue | set[SqlValue]]) -> None:
+    def Filter(self, reverse: int, plan: str, arguments: Sequence[SqlValue | set[SqlValue]]) -> None:
         """Begin to read the rows that match the constraints of BestIndexObject. The argument of "in" is a
         set."""
         name, view = self._table.name, self._table.view
         self._reverse, self._runs, self._places = bool(reverse), iter(()), iter(())
         low, high = row_key(name, ""), table_end(name)
         points: set[str] | None = None
-        for operator, argument in zip(operators.split(), arguments, strict=True):
+        equal: dict[_Constraint, Any] = {}
+        for constraint, argument in zip(self._table.plans[int(plan)], arguments, strict=True):
+            operator = constraint.operator
+            if argument is None and operator == "eq":
+                points = set()
+            elif constraint.is_equality and (constraint.column != _KEY or argument not in _INFINITIES):
+                equal[constraint] = argument
+            if not constraint.is_on_key:
+                continue
             values = argument if isinstance(argument, set) else {argument}
             texts = {value for value in values if isinstance(value, str)}
             if len(texts) < len(values - {None}):
                 continue  # only SQLite knows how text compares with another type
             addresses = {row_key(name, text) for text in texts}  # none for NULL, which equals nothing
             match operator:
-                case "eq" | "in":
+                case "eq" | "is" | "in":
                     points = addresses if points is None else points & addresses
                 case _ if not addresses:
                     points = set()
@@ -137,8 +210,13 @@ class Cursor:
         if points is not None:
             self._runs = _lookups(view, sorted(points, reverse=self._reverse))
         elif low < high:
-            blocks_per_read = 1 if operators else 4
-            self._runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
+            index = self._table.index(tuple(equal)) if equal else None
+            if index and index.grow():
+                self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
+            else:
+                blocks_per_read = 1 if len(arguments) > len(equal) else 4
+                runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
+                self._runs = index.counted(runs) if index else runs
         self.Next()
 
     def Next(self) -> None:
@@ -147,6 +225,7 @@ class Cursor:
         self._place = next(self._places, -1)
         if self._place < 0:
             self._rows = next(self._runs, NO_ROWS)
+            self._table.watch(self._rows.values)
             places = range(len(self._rows.keys))
             self._places = reversed(places) if self._reverse else iter(places)
             self._place = next(self._places, -1)
@@ -164,6 +243,13 @@ class Cursor:
         if number == _REVISION:
             return self._rows.revisions[self._place]
         return time_text(self._rows.times[self._place])
+
+    def cells(self, rows: Columns, columns: Sequence[int]) -> Iterator[list[SqlValue]]:
+        """These cells of each of the rows."""
+        self._rows = rows
+        for place in range(len(rows.keys)):
+            self._place, self._fields, self._by_fold = place, None, None
+            yield [self.Column(column) for column in columns]
 
     def _field(self, number: int) -> Any:
         """The field as the statement spells it, else as it is known, else one that differs in case."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import random
-import sqlite3
 from collections import Counter
 from pathlib import Path
 
+import apsw
 import pytest
 
 from neumann.format.times import time_text
@@ -18,6 +18,23 @@ FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
 KEYS = ["A", "a", "aa", "ab", "b", "B", "5", "05", "5.0", "9e1", "z", "é", "京", "𐍈", "a/b", "a'b", "%"]
 VALUES = [None, True, False, 0, 1, 5, -7, 2**62, 2.5, -0.5, math.inf, "", "5", "a", "A", "ab", "é", b"", b"5"]
+VALUES += [
+    5.0,
+    "05",
+    "5.0",
+    " 5",
+    "a ",
+    "B",
+    90,
+    "9e1",
+    2**62 + 1,
+    float(2**62),
+    "Inf",
+    "030",
+    30,
+    "x" * 3000,
+]
+KEYS += ["Inf", "a ", "2.5"]
 ALL = "SELECT * "
 
 
@@ -25,16 +42,16 @@ def quoted(name: str) -> str:
     return f'"{name}"'
 
 
-def both(rng: random.Random, directory: Path) -> tuple[View, sqlite3.Connection]:
+def both(rng: random.Random, directory: Path, rows: int = 40) -> tuple[View, apsw.Connection]:
     """The same rows as tables of neumann and of SQLite."""
-    state, peer = State(), sqlite3.connect(":memory:")
+    state, peer = State(), apsw.Connection(":memory:")
     columns = ", ".join(f'"{field}"' for field in FIELDS)
     for table in TABLES:
         peer.execute(
             f"CREATE TABLE {table}(key TEXT PRIMARY KEY NOT NULL, revision INTEGER NOT NULL,"
             f" time TEXT NOT NULL, {columns}) WITHOUT ROWID"
         )
-        keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(60))], 40)
+        keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(rows))], rows)
         for number, key in enumerate(keys):
             value = {field: rng.choice(VALUES) for field in FIELDS if number == 0 or rng.random() < 0.8}
             state.put(table, key, value)
@@ -128,5 +145,99 @@ def test_statements(tmp_path: Path, seed: int) -> None:
             sql = sql.replace("*", ", ".join(map(quoted, ours.columns)), 1)
         found, expected = list(map(repr, ours.rows)), list(map(repr, peer.execute(sql)))
         assert found == expected if is_ordered else Counter(found) == Counter(expected), sql
+        answered += bool(expected)
+    assert answered > 50
+
+
+def term(rng, alias):
+    """A column in one of the forms that change affinity or collation."""
+    column = f"{alias}.{rng.choice(['key', 'key', 'a', 'a', 'b', 'c', 'revision'])}"
+    forms = ["{} COLLATE NOCASE", "{} collate rtrim", "+{}", "({})", "lower({})", "{} + 0", "{} || ''"]
+    forms += [f"CAST({{}} AS {kind})" for kind in ("TEXT", "INTEGER", "REAL", "NUMERIC", "BLOB")]
+    return rng.choice(["{}"] * 12 + forms[:1] * 2 + forms).format(column)
+
+
+def link(rng, one, other):
+    """A condition between two tables."""
+    one, other = rng.sample([one, other], 2)
+    a, b, c, d = term(rng, one), term(rng, other), term(rng, one), term(rng, other)
+    return rng.choice(
+        [
+            *[f"{a} = {b}"] * 6,
+            f"{a} IS {b}",
+            f"{a} = {b} AND {c} = {d}",
+            f"{a} = {b} AND {one}.key {rng.choice(['<', '>='])} {d}",
+            f"({a} = {b} OR {c} = {d})",
+            f"({a}, {c}) {rng.choice(['=', 'IS', '>', '<='])} ({b}, {d})",
+            f"{a} IN ({b}, {d})",
+            f"{a} BETWEEN {b} AND {d}",
+        ]
+    )
+
+
+def restriction(rng, alias):
+    """A condition on one table."""
+    a, b, c, d = term(rng, alias), term(rng, alias), term(rng, "s"), term(rng, "s")
+    one, two = literal(rng), literal(rng)
+    return rng.choice(
+        [
+            *["1"] * 6,
+            f"{a} {rng.choice(['=', '>', '<=', 'IS'])} {one}",
+            f"{alias}.key < {one} || x'ff'",
+            f"{a} {rng.choice(['', 'NOT'])} IN (SELECT {c} FROM other s)",
+            f"{a} IN (SELECT {c} FROM other s UNION SELECT {d} FROM cities s)",
+            f"{a} IN (SELECT v FROM (SELECT {c} AS v FROM other s))",
+            f"{a} IN (VALUES ({one} COLLATE NOCASE))",
+            f"{a} IN ({one} COLLATE NOCASE{rng.choice(['', ', ' + two])})",
+            f"({a} = {one} COLLATE NOCASE OR {a} = {two} COLLATE NOCASE)",
+            f"({a}, {b}) IN (SELECT {c}, {d} FROM cities s)",
+            f"({a}, 1) /* ) */ IN (SELECT {c}, 1 FROM other s){rng.choice(['', ' + 1', ' IS NULL'])}",
+            f"(({a}, 1)) IN pairs",
+            f"{a} IN folded",
+            f"{a} LIKE 'a%'",
+            f"{rng.choice(['', 'NOT'])} EXISTS (SELECT 1 FROM other s WHERE {link(rng, alias, 's')})",
+            f"(SELECT COUNT(*) FROM cities s WHERE {link(rng, alias, 's')}) = 1",
+        ]
+    )
+
+
+def join(rng):
+    """A statement that determines the order of its rows."""
+    kinds = ["JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "CROSS JOIN", "RIGHT JOIN", "FULL JOIN"]
+    kind, table, direction = rng.choice(kinds), rng.choice(TABLES), rng.choice(["", "DESC"])
+    where = f"WHERE {restriction(rng, 'x')}"
+    page = rng.choice(["", "", "LIMIT 7", "LIMIT 9 OFFSET 3"])
+    start = "WITH pairs AS (SELECT CAST(a AS INTEGER), 1 FROM other),"
+    start += " folded AS (SELECT a COLLATE NOCASE FROM other) SELECT"
+    match rng.randrange(8):
+        case 0:
+            shared = rng.choice(["a", "b", "a, b", "key", '"Long name"'])
+            inner = f"(SELECT {shared}, revision AS r FROM other)"
+            tables = rng.choice([f"NATURAL {kind} {inner}", f"{kind} {inner} USING ({shared})"])
+            return f"{start} x.revision, r FROM cities x {tables} {where} ORDER BY 1, 2 {page}"
+        case 1:
+            first = f"SELECT y.key FROM other y WHERE {link(rng, 'x', 'y')} ORDER BY y.key {direction}"
+            return f"{start} x.key, ({first}) FROM {table} x {where} ORDER BY x.key {page}"
+        case 2:
+            tables = f"{kind} other y ON {link(rng, 'x', 'y')}"
+            tables += f" {rng.choice(kinds)} {table} z ON {link(rng, rng.choice('xy'), 'z')}"
+            return (
+                f"{start} COUNT(*), SUM(x.revision * y.revision + z.revision) FROM cities x {tables} {where}"
+            )
+        case 3:
+            return f"{start} x.key FROM {table} x {where} AND {restriction(rng, 'x')} ORDER BY 1 {direction}"
+    tables = f"cities x {kind} {table} y ON {link(rng, 'x', 'y')} {where} AND {restriction(rng, 'y')}"
+    return f"{start} x.key, y.key, y.c, y.time FROM {tables} ORDER BY x.key {direction}, y.key {page}"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_joins_and_subqueries(tmp_path, seed):
+    rng = random.Random(seed)
+    view, peer = both(rng, tmp_path, rows=18)
+    answered = 0
+    for _ in range(150):
+        sql = join(rng)
+        expected = list(peer.execute(sql))
+        assert repr(ask(view, sql).rows) == repr(expected), sql
         answered += bool(expected)
     assert answered > 50

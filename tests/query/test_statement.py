@@ -14,7 +14,7 @@ from neumann.errors import BadInput, Corrupt, NeumannError, TooLarge
 from neumann.format.command import pack_value, row_key
 from neumann.query import columns
 from neumann.query.columns import COLUMNS_MAX
-from neumann.query.statement import run
+from neumann.query.statement import run, warnings_of
 from neumann.store.view import View
 from tests.query.state import INDEX, State, ask, nothing, rows_of
 
@@ -412,3 +412,38 @@ def test_a_deleted_row_is_in_no_answer() -> None:
     assert rows_of(view, "SELECT key FROM t") == rows_of(view, "SELECT key FROM t WHERE key > ''") == [("a",)]
     assert rows_of(view, "SELECT key FROM t WHERE key = 'b'") == []
     assert run(view, 2, "SELECT 1", (), rows_max=1, check=nothing).index == 2
+
+
+def test_text_that_is_not_utf_8(view):
+    assert rows_of(view, "SELECT key FROM cities WHERE key >= 'p' AND key < 'p' || x'ff'") == [("paris",)]
+    assert rows_of(view, "SELECT key FROM cities WHERE name = printf('%.2s', 'Zürich')") == []
+    assert rows_of(view, "SELECT CAST(printf('%.2s', 'Zürich') AS BLOB)") == [(b"Z\xc3",)]
+    for sql in ("SELECT printf('%.2s', 'Zürich')", "SELECT json_extract('{}', 'a' || x'ff')"):
+        with pytest.raises(BadInput):
+            ask(view, sql)
+
+
+def test_a_column_is_named_as_it_was_written(view):
+    column = "(key, 1) IN (SELECT 'ulm', 1)"
+    assert ask(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")[:2] == ([column], [(1,)])
+    assert ask(view, f"SELECT {column} FROM cities WHERE{column}AND 1").rows == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "hidden"),
+    [
+        ("SELECT COUNT(*) FROM events WHERE time < '2021'", ["_time"]),
+        ("SELECT what FROM events WHERE key = 'its own'", ["_key"]),
+        ("SELECT key, TIME, revision FROM events", ["_key", "_time"]),
+        ("SELECT time, _time FROM events", []),
+        ("SELECT * FROM events", []),
+        ("SELECT time('now'), 'key', what AS time FROM events", []),
+        ("SELECT o.time FROM other o, events e", []),
+    ],
+)
+def test_a_hidden_field_is_pointed_out(tmp_path, sql, hidden):
+    state = State()
+    state.put("events", "1", {"what": "login", "key": "its own", "nested": {"revision": 1}})
+    state.put("events", "2", {"what": "logout", "Time": "2020"})
+    state.put("other", "1", {"what": "time"})
+    assert [warning.split()[-1] for warning in warnings_of(ask(state.view(tmp_path), sql))] == hidden

@@ -1,0 +1,59 @@
+"""What SQLite does not report about a statement, and therefore has to be read from its text."""
+
+from __future__ import annotations
+
+from itertools import pairwise, takewhile
+
+from neumann.query.columns import fold
+from neumann.query.spelling import names_in, words_of
+
+SHIELD = "/*\ue001*/=1/**/"
+"""Changes no result of IN. The comments set it apart from the user's text, also in a column's name."""
+_TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
+
+
+def join_columns(sql: str) -> set[str] | None:
+    """The folds of the columns in USING, which the authorizer does not see; None if a join is NATURAL."""
+    columns: set[str] = set()
+    words = (word for word, _ in words_of(sql))
+    for word in words:
+        if word == "natural":
+            return None
+        if word == "using":
+            columns.update(map(fold, names_in(" ".join(takewhile(")".__ne__, words)))))
+    return columns
+
+
+def shield(sql: str) -> str:
+    """The statement with SHIELD after each IN that must not become a constraint of a virtual table.
+
+    SQLite presents `(key, a) IN (...)` as `key = ?`, without its affinity, and reports no collation for
+    `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows.
+    """
+    tokens = list(words_of(sql))
+    words = [word for word, _ in tokens] + [""] * 4
+    closing: dict[int, int] = {}
+    with_comma, with_collate = set[int](), set[int]()  # the positions of closing parentheses
+    opened: list[int] = []
+    comma = collate = -1
+    for at, word in enumerate(words):
+        comma, collate = at if word == "," else comma, at if word == "collate" else collate
+        if word == "(":
+            opened.append(at)
+        elif word == ")" and opened:
+            closing[start := opened.pop()] = at
+            if comma > start:
+                with_comma.add(at)
+            if collate > start:
+                with_collate.add(at)
+    ends = set[int]()
+    for at in (at for at, word in enumerate(words) if word == "in"):
+        last = at + 1
+        if words[last] != "(":  # a table, perhaps with a schema or with arguments
+            last += 2 * (words[last + 1] == ".")
+            last += words[last + 1] == "("
+        last = closing.get(last, last)
+        is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
+        if (at - 1 in with_comma or last in with_collate) and words[last] and not is_operand:
+            ends.add(tokens[last][1])
+    return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(ends), len(sql)]))
