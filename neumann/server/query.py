@@ -4,6 +4,8 @@
     -> {"columns": ["name"], "rows": [["Berlin"]], "index": 17}
 
 `params` is a list for `?` or an object for `:name`. `stale`, `rows_max` and `timeout_s` are optional keys.
+The response has "warnings", a list of texts, if the statement uses key, revision or time and a row has a
+field of that name; that field is the column _key, _revision or _time.
 format/values.py describes cells that JSON does not have.
 """
 
@@ -15,7 +17,7 @@ from neumann.errors import BadInput
 from neumann.format import values
 from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
 from neumann.node.node import Node
-from neumann.query.statement import QueryResult
+from neumann.query.statement import QueryResult, warnings_of
 from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
@@ -82,4 +84,5 @@ class QueryRoutes:
 def _json(result: QueryResult) -> str:
     rows = ", ".join(json.dumps(values.plain(list(row)), ensure_ascii=False) for row in result.rows)
     columns = json.dumps(result.columns, ensure_ascii=False)
-    return f'{{"columns": {columns}, "rows": [{rows}], "index": {result.index}}}\n'
+    warnings = f', "warnings": {json.dumps(warnings_of(result))}' if warnings_of(result) else ""
+    return f'{{"columns": {columns}, "rows": [{rows}], "index": {result.index}{warnings}}}\n'

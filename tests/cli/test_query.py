@@ -11,7 +11,7 @@ import pytest
 from tests.cli.conftest import Admin, Server, run_admin
 
 CITIES = {
-    "berlin": {"name": "Berlin", "population": 3_426_354},
+    "berlin": {"name": "Berlin", "population": 3_426_354, "time": "CET"},
     "ulm": {"name": "Ulm\nan der Donau", "population": 120_451},
 }
 
@@ -69,6 +69,16 @@ def test_refusals(ask: Admin) -> None:
     assert ask("query", "SELECT 1", "--stale", "--snapshot", "/y").code == 2
     assert ask("query", "SELECT 1", "--snapshot", "/nowhere").code == 10
     assert ask("query", "SELECT 1", "--data-dir", "/nowhere").code == 10
+
+
+def test_a_hidden_field_is_pointed_out(ask, admin, cities):
+    sql = "SELECT key FROM cities WHERE time = 'CET'"
+    for run, words in ((ask, ()), (admin, ("--data-dir", cities.data_dir))):
+        ended = run("query", sql, "--quiet", *words)
+        assert ended.code == 0 and "_time" in ended.err
+        assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
+    ended = ask("query", sql.replace("time", "_time"), "--quiet")
+    assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
 
 
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:

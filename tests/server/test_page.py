@@ -310,7 +310,7 @@ def test_the_table_of_backups(browser, faulty):
 
 def test_stored_text_stays_text(browser, cluster):
     member, markup = cluster.members[0], "<img src=x onerror=alert(1)>"
-    value = {markup: markup, "exact": 2**64 - 1, "reversed": "\u202egpj.exe"}
+    value = {markup: markup, "exact": 2**64 - 1, "reversed": "\u202egpj.exe", "time": 1}
     rows = [{"table": markup, "key": f"{markup}/{n:02}", "value": value} for n in range(60)]
     member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
     browser.open(f"{member.admin_url}/#data")
@@ -329,6 +329,10 @@ def test_stored_text_stays_text(browser, cluster):
     browser.click("#sql-form button")
     browser.wait("columns.cells.length == 2")
     assert texts(browser, "#columns th, #rows td") == [markup, "n", markup, "9007199254740993"]
+    assert browser.run("return document.images.length") == 0
+    browser.run("sql.value = arguments[0]", f'SELECT time FROM "{markup}"')
+    browser.click("#sql-form button")
+    browser.wait("document.getElementById('rows-note').innerText.includes('_time')")
     assert browser.run("return document.images.length") == 0
     browser.run("sql.value = arguments[0]", f'DELETE FROM "{markup}"')
     browser.click("#sql-form button")

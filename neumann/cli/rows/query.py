@@ -14,6 +14,7 @@ from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_optio
 from neumann.cli.offline import open_state
 from neumann.errors import TooLarge
 from neumann.format import values
+from neumann.query.statement import warnings_of
 
 _Body = dict[str, Any]
 
@@ -41,7 +42,8 @@ def query(
     """Run a SELECT over a consistent view of all tables, or with --until... over an earlier state.
 
     Each row has the columns key, revision and time, and one for each field of its value. A value that is not
-    a map is in the column value. For example: neumann-admin query "SELECT COUNT(*) FROM cities"
+    a map is in the column value. A field named key, revision or time is the column _key, _revision or _time.
+    For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
     if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
         asked = {"sql": sql, "stale": stale, "rows_max": rows_max}
@@ -51,7 +53,11 @@ def query(
         result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
         rows = [values.plain(list(row)) for row in result.rows]
         body = {"columns": result.columns, "rows": rows, "index": result.index}
+        if warnings := warnings_of(result):
+            body["warnings"] = warnings
     call.show(body, lambda: _table(body))
+    for warning in () if call.as_json else body.get("warnings", ()):
+        output.remark(f"warning: {output.one_line(warning)}")
     call.note(f"{len(body['rows'])} rows at index {body['index']}")
 
 

@@ -87,11 +87,13 @@ async function showTables() {
 at("sql-form").onsubmit = (event) => {
   event.preventDefault();
   scan = null;
-  read("Query result", request("/query", { sql: at("sql").value }, exactNumbers), ({ columns, rows, index }) => {
+  read("Query result", request("/query", { sql: at("sql").value }, exactNumbers), (result) => {
+    const { columns, rows, index, warnings = [] } = result;
     const rowOf = (n) => [`Row ${n + 1}`, Object.fromEntries(columns.map((name, c) => [name, rows[n][c]]))];
     showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), rowOf);
     const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
-    put(at("rows-note"), `${count(rows.length)} row${rows.length === 1 ? "" : "s"} at index ${count(index)}${shown}.`);
+    const summary = `${count(rows.length)} row${rows.length === 1 ? "" : "s"} at index ${count(index)}${shown}.`;
+    put(at("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
   });
 };
 at("sql").onkeydown = (event) => {
