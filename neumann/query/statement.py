@@ -34,7 +34,7 @@ from neumann.query.columns import (
     find_fields,
     fold,
 )
-from neumann.query.virtual import VirtualTable
+from neumann.query.virtual import COMPARISONS, EQUALITIES, VirtualTable
 from neumann.store.view import View
 
 if TYPE_CHECKING:
@@ -95,13 +95,13 @@ def _run(
 ) -> QueryResult:
     tables = _tables_spelled(view, sql, check)
     marked: set[str] = set()
-    is_collected, takes_constraints = False, True
+    is_collected, operators = False, COMPARISONS
     shielded = syntax.shield(sql)
     while True:
         check()
         text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
         known = {} if is_collected else _fields_named(engine, view, tables, text, bindings, check)
-        database = _Database(view, tables, text, check, known, marked, takes_constraints)
+        database = _Database(view, tables, text, check, known, marked, operators)
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
@@ -113,11 +113,11 @@ def _run(
                 result.warnings = warnings
             return result
         except UnicodeDecodeError as error:
-            # apsw cannot pass such text to Python. If it was only a constraint, SQLite can do without us.
-            if not takes_constraints:
+            # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
+            if not operators:
                 what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
                 raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
-            takes_constraints = False
+            operators = EQUALITIES if operators is COMPARISONS else {}
         except spelling.SameName as found:
             is_collected = True
             marked.update(found.columns)
@@ -228,7 +228,7 @@ def _fields_named(
     joined = syntax.join_columns(sql)
     if len(words) > COLUMNS_MAX or joined is None:
         return {}
-    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), False)
+    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {})
     try:
         with database.connect(engine) as connection:
             _prepare(engine, connection, sql, bindings)
@@ -266,7 +266,7 @@ class _Database:
         check: Interrupt,
         fields: Mapping[str, Sequence[str]],
         marked: Collection[str],
-        takes_constraints: bool,
+        operators: Mapping[int, str],
     ) -> None:
         self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
         self.declared: dict[str, list[str]] = {}
@@ -277,7 +277,7 @@ class _Database:
         self._fields = fields
         self._marked = marked
         self._spelled = frozenset(spelling.names_in(sql))
-        self._takes_constraints = takes_constraints
+        self._operators = operators
         self._virtual: list[VirtualTable] = []
         self._connections = ExitStack()
         self._scratch: apsw.Connection | None = None
@@ -345,8 +345,9 @@ class _Database:
         if not twins <= {*self._marked}:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
-        scratch = self._scratch_database if self._takes_constraints else None
-        table = VirtualTable(self.view, name, fields, self.sql, self._check, scratch)
+        table = VirtualTable(
+            self.view, name, fields, self.sql, self._check, self._operators, self._scratch_database
+        )
         self._virtual.append(table)
         return table.declaration, table
 

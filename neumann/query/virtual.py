@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     import apsw
 
 _KEY, _REVISION, _FIRST_FIELD = 0, 1, len(FIXED)
-_OPERATORS: Mapping[int, str] = {2: "eq", 4: "gt", 8: "le", 16: "lt", 32: "ge", 72: "is"}
-"""SQLITE_INDEX_CONSTRAINT_EQ, GT, LE, LT, GE and IS."""
+EQUALITIES: Mapping[int, str] = {2: "eq", 72: "is"}
+COMPARISONS: Mapping[int, str] = {**EQUALITIES, 4: "gt", 8: "le", 16: "lt", 32: "ge"}
+"""SQLITE_INDEX_CONSTRAINT_EQ, IS, GT, LE, LT and GE."""
 
 _CONSTRAINTS_MAX = 32
 """SQLite presents IN as = after this many constraints, which has the faults that syntax.shield describes."""
@@ -56,8 +57,8 @@ class _Constraint(NamedTuple):
 class VirtualTable:
     """A table for one statement, with the fields that the statement may name.
 
-    `scratch` returns the database for indexes; with None, no constraint is taken. `watched` are the fixed
-    columns that the statement uses. One moves to `hidden` when a row has a field of its name.
+    It takes constraints with these `operators`. `scratch` returns the database for indexes. `watched` are the
+    fixed columns that the statement uses. One moves to `hidden` when a row has a field of its name.
     """
 
     def __init__(
@@ -67,7 +68,8 @@ class VirtualTable:
         fields: Sequence[str],
         sql: str,
         check: Interrupt,
-        scratch: Callable[[], apsw.Connection] | None,
+        operators: Mapping[int, str],
+        scratch: Callable[[], apsw.Connection],
     ) -> None:
         self.view = view
         self.name = name
@@ -75,6 +77,7 @@ class VirtualTable:
         self.watched: set[str] = set()
         self.hidden: set[str] = set()
         self._check = check
+        self._operators = operators
         self._scratch = scratch
         self._indexes: dict[tuple[_Constraint, ...], JoinIndex] = {}
         self._constants: dict[tuple[_Constraint, ...], set[int]] = {}
@@ -103,8 +106,8 @@ class VirtualTable:
         number of rows. That is known only after one preparation of the statement.
         """
         offered: dict[int, _Constraint] = {}
-        for number in range(min(info.nConstraint, _CONSTRAINTS_MAX) if self._scratch else 0):
-            if operator := _OPERATORS.get(info.get_aConstraint_op(number)):
+        for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
+            if operator := self._operators.get(info.get_aConstraint_op(number)):
                 operator = "in" if info.get_aConstraintUsage_in(number) else operator
                 collation = info.get_aConstraint_collation(number).upper()
                 one = _Constraint(info.get_aConstraint_iColumn(number), operator, collation)
@@ -131,7 +134,6 @@ class VirtualTable:
     def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex:
         """The index for these equalities. It outlives cursors, because each run of a subquery opens one."""
         if constraints not in self._indexes:
-            assert self._scratch is not None
             columns = [one.column for one in constraints]
 
             def cells(rows: Columns) -> Iterator[list[SqlValue]]:

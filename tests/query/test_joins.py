@@ -35,12 +35,15 @@ def shop(tmp_path_factory):
         "orders o LEFT JOIN users u ON u.mail = o.mail COLLATE NOCASE",
         "orders o LEFT JOIN users u ON u.revision = o.revision - 1",
         "orders o JOIN users u ON lower(u.mail) = o.mail",
-        "(WITH u AS MATERIALIZED (SELECT lower(mail) m FROM users) SELECT 1 FROM orders JOIN u ON m = lower(mail))",
+        "(WITH u AS MATERIALIZED (SELECT lower(mail) m FROM users)"
+        " SELECT 1 FROM orders JOIN u ON m = lower(mail))",
         "orders o JOIN users u ON u.id = o.id AND u.key < o.key",
+        "orders o JOIN users u ON u.id = o.id WHERE o.key >= 'o' AND o.key < 'o' || x'ff'",
         "orders o JOIN users u ON u.id = o.id OR u.mail = o.mail",
         "orders o WHERE EXISTS (SELECT 1 FROM users u WHERE u.id = o.id)",
         "orders o WHERE (SELECT COUNT(*) FROM users u WHERE u.id = o.id) = 1",
-        "users u, items i, orders o WHERE u.kind = :kind AND i.kind = :kind AND o.id = u.id AND o.item = i.item",
+        "users u, items i, orders o WHERE u.kind = :kind AND i.kind = :kind"
+        " AND o.id = u.id AND o.item = i.item",
         "orders o LEFT JOIN users u ON u.key = o.user WHERE lower(o.state) IN ('open', 'new') AND u.id >= 0",
         "orders o JOIN users u ON u.id = o.id WHERE (o.state, u.kind) IN (VALUES ('Open', 'a'), ('b', 'c'))",
     ],

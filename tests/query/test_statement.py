@@ -426,6 +426,7 @@ def test_text_that_is_not_utf_8(view):
 def test_a_column_is_named_as_it_was_written(view):
     column = "(key, 1) IN (SELECT 'ulm', 1)"
     assert ask(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")[:2] == ([column], [(1,)])
+    assert ask(view, "SELECT (1, 2) IN (SELECT 1, 2)").columns == ["(1, 2) IN (SELECT 1, 2)"]
     assert ask(view, f"SELECT {column} FROM cities WHERE{column}AND 1").rows == [(1,)]
 
 

@@ -1,4 +1,4 @@
-"""Export followed by import gives the same rows, and every number that Python writes is read as that number."""
+"""Export followed by import gives the same rows, and CSV keeps every number that Python writes."""
 
 import io
 
