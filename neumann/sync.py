@@ -25,7 +25,7 @@ from weakref import WeakSet
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
 from neumann.client.blocking import LocksAndWatches
-from neumann.client.rows import Operation, Update
+from neumann.client.rows import Operation, Update, keeping
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.env.mutex import Mutex
 from neumann.errors import NotLeader, Unavailable
@@ -73,8 +73,9 @@ class Store(LocksAndWatches):
         self._running_thread()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
+        with keeping(raised):
+            self.close()
 
     def __del__(self) -> None:
         # Closing here could deadlock: the collector may run in one of the store's own threads.
@@ -82,7 +83,8 @@ class Store(LocksAndWatches):
             _unreferenced.add(self)
 
     def close(self) -> None:
-        """Close the store; may be called twice. Every acknowledged write is already on disk."""
+        """Close the store; may be called twice. Every acknowledged write is already on disk. The last `close`
+        of a protected store without peers raises Unavailable if the repository lacks some of them."""
         atexit.unregister(self.close)
         with self._opening:
             thread, self._thread, self._is_closed = self._thread, None, True

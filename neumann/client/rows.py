@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -77,13 +78,26 @@ class Extend(NamedTuple):
 Operation = Put | Delete | Check | Extend
 
 
+@contextmanager
+def keeping(raised: BaseException | None) -> Iterator[None]:
+    """Around the `close` that ends a `with` block: its error never replaces the one that the block raised."""
+    try:
+        yield
+    except NeumannError as error:
+        if raised is None:
+            raise
+        logging.getLogger("neumann").error("closing the store failed: %s", error)
+        raised.add_note(f"closing the store failed too: {error}")
+
+
 class Rows(ABC):
     """The base of neumann.Store (store.py). A subclass commits commands and reads rows, pages and changes;
     everything else is here.
     """
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
+        with keeping(raised):
+            await self.close()
 
     async def ready(self, wait_s: float = WAIT_S) -> None:
         """Wait until the store serves linearizable reads. Raises Unavailable after `wait_s` seconds."""

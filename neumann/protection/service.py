@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from neumann.errors import NeumannError, Unavailable
+from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.status import ProtectionStatus
+from neumann.node import status
 from neumann.node.node import Node
 from neumann.protection.calls import Calls
 from neumann.protection.jobs import backends_of
@@ -17,6 +18,7 @@ from neumann.upkeep.context import Context
 _log = logging.getLogger("neumann.protection")
 _POLL_S, _UNUSED_POLL_S = 0.05, 2.0
 _WARM_UP_PATIENCE_S = 3600.0
+_RETRY_S = 0.25
 
 
 class Protection:
@@ -32,6 +34,9 @@ class Protection:
         self._is_leading = False
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
+        self._retries_last_upload = False
+        self._known_index = 0
+        self._last_error = "the repository did not respond in time"
 
     def start(self) -> None:
         """Attach to the node. `Node.stop` archives the tail of the log and then closes this."""
@@ -90,6 +95,36 @@ class Protection:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    # --- the last upload of a node without peers ---------------------------------------------------
+
+    def retry_last_upload(self, known_index: int) -> None:
+        """Make `finish` retry until its deadline. An earlier run has uploaded through `known_index`."""
+        self._retries_last_upload, self._known_index = True, known_index
+
+    def uploaded_index(self, replica: Replica) -> int:
+        """The last entry that is known to have reached the repository."""
+        streamed = self._leadership.stream.index if self._leadership is not None else 0
+        return max(streamed or self._known_index, replica.state.archiving.through)
+
+    def missing_writes(self, replica: Replica) -> str:
+        """Why the repository lacks client writes of this halted replica; "" if it has them all."""
+        if self._leadership is not None:
+            report = self._leadership.status()
+            # Until a restored timeline has a backup, a restore reaches it through its parent.
+            uses_parent = report.last_backup is None and len(replica.manifest.history.records) > 1
+            for problem in report.problems:
+                if problem.step == "second-writer" or (problem.step == "restore" and not uses_parent):
+                    return problem.cause
+        if not self._lacks_log(replica):
+            return ""
+        return status.HELD if replica.archiving.archiver.is_held else self._last_error
+
+    def _lacks_log(self, replica: Replica) -> bool:
+        index, clock = self.uploaded_index(replica), self._node.env.clock
+        if not replica.wal.base.index <= index <= replica.raft.last.index:  # beyond it is another writer's
+            return True
+        return replica.applier.lag.age_after_ns(index, clock.wall_ns(), clock.monotonic_ns()) > 0
+
     # --- Protector ---------------------------------------------------------------------------------
 
     async def upload(self, path: str, name: str) -> None:
@@ -119,6 +154,14 @@ class Protection:
         await self._end_leadership()
         last = self._leadership
         if last is None or not last.serves(replica):
-            last = Leadership(self._node, replica, self._calls)
+            last = self._leadership = Leadership(self._node, replica, self._calls)
             await asyncio.gather(*last.cancel(), return_exceptions=True)
-        await last.finish(through)
+        while True:
+            try:
+                return await last.finish(through)
+            except NeumannError as error:
+                self._last_error = error.message
+                is_final = isinstance(error, WrongHistory | ArchiveGap) or not self._retries_last_upload
+                if is_final or not self._lacks_log(replica):
+                    raise
+            await asyncio.sleep(_RETRY_S)

@@ -33,6 +33,7 @@ from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
 from neumann.server.running import Running, running
 from neumann.shared.admin_socket import serve_admin_socket
+from neumann.shared.closing import require_last_upload
 from neumann.shared.control import LINGER_S, Applications
 from neumann.shared.options import config_of
 
@@ -133,6 +134,8 @@ async def _run(config: Config, applications: Applications, heartbeat: asyncio.Ta
         daemon.tune_collector()
         heartbeat.cancel()
         await _serve(server, applications)
+        check_last_upload = require_last_upload(node)
+    check_last_upload()
     return True
 
 

@@ -1,0 +1,47 @@
+"""Reports the writes that a protected store without peers has not uploaded when it stops.
+
+Its directory may vanish with its container, so the application must learn of them. A note in the run
+directory records how far the last run got. Without it, a run that only reads during an outage of the
+repository could not tell that nothing is missing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+
+from neumann.env import local
+from neumann.env.files import read_file, write_durable
+from neumann.errors import Corrupt, Unavailable
+from neumann.node.node import Node
+from neumann.protection import Protection
+
+log = logging.getLogger(__name__)
+
+
+def require_last_upload(node: Node) -> Callable[[], None]:
+    """Call this just before the node stops, and the result afterwards: it raises if writes are missing."""
+    replica, protection, location = node.replica, node.host.protector, node.config.backup.protect
+    if not location or node.config.node.others or replica is None or len(replica.raft.voters) > 1:
+        return lambda: None
+    assert isinstance(protection, Protection)
+    disk, path = node.env.disk, f"{local.run_directory(node.paths.root)}/uploaded"
+    subject, known_index = f"{location} {replica.identity.timeline} ".encode(), 0
+    with contextlib.suppress(OSError, Corrupt, ValueError):  # without the note, nothing counts as uploaded
+        known_index = int(read_file(disk, path).removeprefix(subject))
+    protection.retry_last_upload(known_index)
+
+    def check() -> None:
+        if cause := protection.missing_writes(replica):
+            raise Unavailable(
+                f"the store is closed, but {location} lacks writes that are only on the local disk: {cause}",
+                remedy=f"keep {node.paths.root}; when the repository works, open and close the store again",
+                detail={"data_dir": node.paths.root, "repository": location},
+            )
+        try:
+            write_durable(disk, path, b"%s%d" % (subject, protection.uploaded_index(replica)))
+        except OSError as error:
+            log.warning("all writes are uploaded, but %s could not be written: %s", path, error)
+
+    return check

@@ -1,0 +1,82 @@
+"""The last `close` of a protected store without peers, during an outage of its repository."""
+
+import asyncio
+
+import neumann
+import neumann.sync
+from neumann.errors import Unavailable
+from tests.embedded.apps import is_running, until
+
+
+class Outage:
+    """Replaces a repository by a file, below which nothing can be written."""
+
+    def __init__(self, repository):
+        self.repository, self.unmounted = repository, repository.with_suffix(".unmounted")
+        repository.rename(self.unmounted)
+        repository.touch()
+
+    def end(self):
+        self.repository.unlink()
+        self.unmounted.rename(self.repository)
+
+
+def is_uploaded(repository, key):
+    with neumann.Repository(repository).open_at("latest") as past:
+        return past.get("t", key) is not None
+
+
+def write_in_outage(db, repository):
+    until(lambda: db.status().protection.last_verification, "the first backup is verified")
+    Outage(repository)
+    db.put("t", "k", 1)
+
+
+async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
+    """The stores run concurrently, because each retries for its full time."""
+
+    def blocking(name, raised):
+        with neumann.sync.open(tmp_path / name, protect=tmp_path / f"{name}-repo") as db:
+            write_in_outage(db, tmp_path / f"{name}-repo")
+            if raised:
+                raise raised
+
+    async def never_reachable(name, raised):
+        async with neumann.open(tmp_path / name) as db:
+            await db.put("t", "from an earlier run", 1)
+        (tmp_path / f"{name}-repo").touch()
+        async with neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo"):
+            if raised:
+                raise raised
+
+    own = KeyError(), KeyError()
+    errors = await asyncio.gather(
+        asyncio.to_thread(blocking, "a", None),
+        never_reachable("b", None),
+        asyncio.to_thread(blocking, "c", own[0]),
+        never_reachable("d", own[1]),
+        return_exceptions=True,
+    )
+    for name, error in zip("ab", errors[:2], strict=True):
+        assert isinstance(error, Unavailable) and error.detail["data_dir"] == str(tmp_path / name)
+        assert not is_running(tmp_path / name)
+    assert tuple(errors[2:]) == own and all(error.__notes__ for error in own)
+
+
+async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_path):
+    data, repository = tmp_path / "data", tmp_path / "repo"
+    db = await neumann.open(data, protect=repository)
+    while not (await db.status()).protection.last_verification:
+        await asyncio.sleep(0.02)
+    outage = Outage(repository)
+    await db.put("t", "k", 1)
+    closing = asyncio.create_task(db.close())
+    done, _ = await asyncio.wait([closing], timeout=2)
+    assert not done
+    outage.end()
+    await closing
+    assert is_uploaded(repository, "k")
+
+    Outage(repository)
+    async with db:
+        assert await db.get("t", "k")
