@@ -102,7 +102,7 @@ def open(
     - `node_id`, `listen` and `peers` ({id: "host:port"}) make the store a member of a cluster.
     - `admin_listen` serves HTTP: metrics, the status page and the rows.
     - `protect` is a directory, host:path or s3:// location that continuously receives the log and backups.
-      With `restore_if_missing`, an empty directory is first restored from there.
+      With `restore_if_missing`, an empty or outdated directory is first restored from there.
 
     Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
     call. `settings` are any other keys of the configuration, such as `tls="require"`."""

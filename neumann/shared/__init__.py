@@ -6,6 +6,8 @@ would otherwise cause elections, and because the node must outlive any one web w
 options.py   the arguments of `neumann.open`, validated
 store.py     `SharedStore`: a client of the node process, over a Unix socket
 process.py   the node process
+leftover.py  whether it replaces an old directory at the start
+closing.py   whether its last upload was complete
 control.py   its attached applications
 admin_socket.py   its HTTP API, for neumann-admin
 

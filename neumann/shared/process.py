@@ -21,6 +21,7 @@ from neumann.env import daemon, local
 from neumann.env.attachment import FAILED, READY, STARTING, STOPPED, WAITING
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import (
+    DiskFull,
     InUse,
     NeumannError,
     NotFound,
@@ -32,6 +33,7 @@ from neumann.errors import (
 from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
 from neumann.server.running import Running, running
+from neumann.shared import leftover
 from neumann.shared.admin_socket import serve_admin_socket
 from neumann.shared.closing import require_last_upload
 from neumann.shared.control import LINGER_S, Applications
@@ -41,6 +43,8 @@ log = logging.getLogger(__name__)
 
 _HEARTBEAT_S = 1.0
 _FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
+_COMPARE_S = 15.0
+"""How long a repository that does not respond delays the start of an existing directory."""
 
 
 def main(control_fd: int, lock_fd: int) -> None:
@@ -50,7 +54,8 @@ def main(control_fd: int, lock_fd: int) -> None:
 
 
 async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
-    identity, rank, data_dir, node_id, settings, restore_if_missing = request
+    identity, rank, data_dir, node_id, settings, restore_if_missing, *rest = request
+    is_opening = rest == [True]  # release 0.3.0 does not send it
     applications = Applications(identity, tuple(rank))
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
     daemon.on_stop_signals(applications.stop.set)
@@ -67,6 +72,8 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         if not applications.first_attached.is_set():
             log.error("no application attached within %g s", LINGER_S)
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
+        if restore_if_missing and is_opening:
+            await _unless_stopped(applications, _replace_leftover(config))
         if not await _run(config, applications, heartbeat):
             if not restore_if_missing:
                 raise _empty_beside_backups(config)
@@ -188,11 +195,32 @@ async def _promote_last_learner(node: Node) -> None:
                 await node.member_promote(learner)
 
 
-def _restore(config: Config) -> None:
+async def _replace_leftover(config: Config) -> None:
+    root, thread = config.node.data_dir, RealIoThread("leftover")
+    try:
+        async with asyncio.timeout(_COMPARE_S):
+            state = await thread.run(partial(leftover.compare, config))
+    except TimeoutError:
+        log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)
+        return
+    if state is leftover.Leftover.EMPTY:
+        await thread.run(partial(leftover.set_aside, root))
+        await thread.run(partial(_restore, config))
+    elif state is leftover.Leftover.OUTDATED:
+        try:
+            await thread.run(partial(_restore, config, "outdated, and its state moves to aside/"))
+        except (DiskFull, InUse):
+            raise
+        except NeumannError as error:
+            log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
+    thread.close()
+
+
+def _restore(config: Config, why: str = "empty") -> None:
     from neumann.repository import Repository
 
     own, backup = config.node, config.backup
-    log.warning("%s is empty: restoring the latest state from %s", own.data_dir, backup.protect)
+    log.warning("%s is %s: restoring the latest state from %s", own.data_dir, why, backup.protect)
     repository = Repository(backup.protect, encryption_key_file=backup.encryption_key_file)
     try:
         repository.restore(own.data_dir, until="latest", node_id=own.id)

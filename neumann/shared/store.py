@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Generator
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from neumann import __version__
 from neumann.client import Client, arguments
@@ -50,6 +50,7 @@ class SharedStore(Client):
         self._attachment = Attachment(self._data_dir, self._claim)
         try:
             await self._started()
+            _mark_opened(self._claim)
             if self._options.wait_s:
                 await self.ready(self._options.wait_s)
         except BaseException:
@@ -69,7 +70,8 @@ class SharedStore(Client):
 
     async def close(self) -> None:
         """Detach this process. The last one waits until the node has uploaded the tail of its log, handed
-        over leadership and released the directory."""
+        over leadership and released the directory. Without peers, it raises Unavailable if the repository
+        still lacks writes; the store is closed then too."""
         if self._attachment is None:
             return
         try:
@@ -163,4 +165,11 @@ def _claim(options: Options) -> Claim:
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
     request = (identity, rank, own.data_dir, own.id, options.settings, options.restore_if_missing)
-    return Claim(identity, rank, _PROCESS, rpc.pack(request), uploads=bool(options.config.backup.protect))
+    packed = bytearray(rpc.pack((*request, True)))  # the last element: whether the store is being opened
+    return Claim(identity, rank, _PROCESS, cast(bytes, packed), uploads=bool(options.config.backup.protect))
+
+
+def _mark_opened(claim: Claim) -> None:
+    """A node process that is restarted must not replace the directory under the running application."""
+    if claim.request:
+        cast(bytearray, claim.request)[-1:] = rpc.pack(False)
