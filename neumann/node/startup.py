@@ -63,10 +63,10 @@ class GivenUp(NamedTuple):
 class DiskState(NamedTuple):
     """What is on this node's disk.
 
+    - `vote`: there is a member's state. Its vote record may be lost: see `unreadable`.
     - `history`: of the member, or of the data if there is no vote.
     - `members_index`: index of the newest configuration this node knows.
-    - `unreadable`: why neither slot of the vote record or of the sync mark can be read. The node has lost its
-      state.
+    - `unreadable`: why the vote record, the sync mark or the identity can't be read.
     - `diverged`: how an earlier run found that this replica differs from the others.
     - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may repair it, so it is
     tried
@@ -178,7 +178,9 @@ def decide(
         return _as_member(on_disk, node_id, peers, answers, repo)
     if on_disk.unreadable and on_disk.sole_voter:
         reason = f"{on_disk.unreadable}; this node is the only voter"
-        return Decision(Action.REFUSE, reason, begin(_holdings(on_disk, node_id, {}), repo))
+        alone = f"to keep every row: {adopt.continue_alone(on_disk.data_dir, node_id)}"
+        remedy = begin(_holdings(on_disk, node_id, {}), repo) if peers else alone
+        return Decision(Action.REFUSE, reason, remedy)
     leading = [a for a in answers.values() if a.leader and a.leader_address and a.history is not None]
     leading = [a for a in leading if not a.ended]
     if len({a.history.cluster_id for a in leading if a.history}) > 1:
@@ -406,7 +408,7 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
     """Read the data directory of this node; only a few small files."""
     foreign = tuple(filter(names.is_foreign, disk.list(paths.root)))
     journal = disk.exists(paths.journal)
-    if disk.exists(paths.vote):
+    if adopt.has_member_state(disk, paths):
         member = _member(disk, paths, node_id, address)._replace(
             journal=journal,
             foreign=foreign,
@@ -441,9 +443,9 @@ def _unreadable(disk: Disk, paths: Paths) -> str:
         TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark).read()
         read_identity(disk, paths)
     except FileNotFoundError:
-        return f"this node has no state any more: {paths.identity} is missing"
+        return f"{paths.identity} is missing"
     except Corrupt as error:
-        return f"this node has no state any more: {error.message}"
+        return error.message
     return ""
 
 

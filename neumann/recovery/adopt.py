@@ -34,7 +34,9 @@ from neumann.recovery import swap
 from neumann.recovery.replay import ContentSummary, copy_tables, read_content
 from neumann.snapshot.log_base import create_log
 from neumann.snapshot.publish import list_published, publish
+from neumann.snapshot.segment_file import End, scan_segment
 from neumann.store.manifests import load_newest, write_manifest
+from neumann.wal.scan import used_bytes
 from neumann.wal.slots import TwoSlotFile
 
 INDEX_JUMP = 10**9
@@ -96,10 +98,10 @@ def adopt(env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str
     Data are what a backup or `rm -rf raft/*` leaves: a store/, published snapshots, or a flat copy of one in
     raft/snapshots/. The rest of raft/ and store/ goes to aside/, and only after the new state is complete and
     durable. NotFound if there are no such data, Corrupt as in `newest_data`. The caller holds the directory's
-    lock. If there is a vote, an operator has chosen to give the member's state up for the named snapshot.
+    lock. If there is a member's state, an operator has chosen to give it up for the named snapshot.
     """
     disk = env.disk
-    assert snapshot_id or not disk.exists(paths.vote), "there is a member's state here"
+    assert snapshot_id or not has_member_state(disk, paths), "there is a member's state here"
     newest = newest_data(disk, paths) if not snapshot_id else None
     wanted = newest.snapshot_id if newest is not None else snapshot_id
     found = [data for data in find_data(disk, paths) if data.manifest.snapshot_id == wanted]
@@ -148,6 +150,41 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
             remedy=f"{older}restore the missing files from a backup",
         )
     return found[0].manifest if found else None
+
+
+def has_member_state(disk: Disk, paths: Paths) -> bool:
+    """Whether there is a vote, or there was one: only a member's log continues past its newest snapshot.
+    A new member gets its vote before its first entry. For a log without any snapshot, see `has_log`."""
+    if disk.exists(paths.vote):
+        return True
+    segments = [(found[1], name) for name in disk.list(paths.wal) if (found := names.parse_segment(name))]
+    if not segments and not disk.exists(paths.sync_mark):
+        return False
+    try:
+        if not (snapshots := find_data(disk, paths)):
+            return False
+        index = snapshots[0].manifest.point.index
+        with contextlib.suppress(FileNotFoundError):
+            if node_files.decode_mark(read_file(disk, paths.sync_mark), paths.sync_mark)[1].index > index:
+                return True
+        return bool(segments) and _continues_after(disk, paths, *max(segments), index)
+    except (Corrupt, WrongHistory):
+        return True  # nothing shows that the snapshot has all of this log
+
+
+def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, index: int) -> bool:
+    """Whether the log that ends with this segment may have entries after `index`."""
+    data = read_file(disk, path := f"{paths.wal}/{name}")
+    if first_index > index:  # a crash may have torn the header of a new member's first segment
+        return first_index > index + 1 or used_bytes(data) > SEGMENT_HEADER_BYTES
+    scan = scan_segment(data, path, bodies=False, may_be_open=True)
+    return scan.last.index > index or scan.end is End.BROKEN
+
+
+def continue_alone(root: str, node_id: str) -> str:
+    """The command that rebuilds a sole voter from its snapshot and its log. It needs no configuration."""
+    options = f"--data-dir {quote(root)} --node-id {node_id}"
+    return f"neumann-admin init-cluster --bootstrap --new-timeline {options}"
 
 
 def has_log(disk: Disk, paths: Paths) -> bool:

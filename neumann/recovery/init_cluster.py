@@ -4,7 +4,9 @@ in the data directory            what happens
 a vote, and this node alone      nothing: it was done before, and the command may be repeated
 another vote                     refused. With --new-timeline the node continues alone with all of its log,
                                  as a new timeline: the recovery from a lost quorum
-data without a vote              adopted as a new timeline
+no vote, and a log that goes     refused: the vote is lost. --new-timeline continues with all of the log,
+beyond the newest snapshot       --snapshot ID without it
+other data without a vote        adopted as a new timeline
 a log alone                      refused: an empty cluster would delete it
 nothing, and a peer has a vote   refused: the new cluster would compete with the peer's
 nothing, and a peer has data     refused: the peer would join the empty cluster and set its data aside
@@ -36,9 +38,11 @@ from neumann.recovery.adopt import (
     SoleVoter,
     adopt,
     begin_timeline,
+    continue_alone,
     empty_base,
     find_data,
     has_log,
+    has_member_state,
     log_in_the_way,
     newest_data,
     write_member,
@@ -105,11 +109,17 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         refuse_changed(disk, paths, request.if_log_end)
         if request.aside:
             return await _new_timeline(env, paths, Paths(request.aside), request, "aside-return")
-        if disk.exists(paths.vote):
-            if not request.new_timeline:
-                return _already(disk, paths, request.node_id)
+        if disk.exists(paths.vote) and not request.new_timeline:
+            return _already(disk, paths, request.node_id)
+        if has_member_state(disk, paths):
             if request.snapshot_id:
                 return await _adopt(env, paths, request)
+            if not request.new_timeline:
+                raise RefusedByState(
+                    f"{paths.vote} is missing, and the log here continues past the newest snapshot",
+                    remedy="if its cluster has a leader, start the node; otherwise, to keep every row: "
+                    + continue_alone(paths.root, request.node_id),
+                )
             return await _new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
         if request.new_timeline:
             raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
@@ -290,12 +300,14 @@ def _newest_sound(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
 
 def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
     """The node's own log after the manifest, as far as it is good. Corrupt if less is good than was
-    synced."""
+    synced. Without a sync mark, the log must be intact up to its open segment."""
     cursor: LogPoint = manifest.point
     parts = []
-    corruption = ""
-    for segment in catalog.segments(manifest.history.timeline):
+    corruption, is_complete, timeline = "", False, manifest.history.timeline
+    for segment in catalog.segments(timeline):
         found = catalog.scan(segment, bodies=True)
+        is_last = segment.first_index == catalog.first_indexes(timeline)[-1]
+        is_complete = is_last and found.end is End.OPEN and segment.first_index <= cursor.index + 1
         if found.last.index <= cursor.index:
             continue
         if segment.first_index > cursor.index + 1:
@@ -306,7 +318,14 @@ def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) ->
         if found.end is not End.SEALED:
             corruption = found.corruption
             break
-    _, mark = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark).read()
+    mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
+    try:
+        _, mark = mark_file.read()
+    except Corrupt as error:
+        if is_complete:
+            return parts
+        text = f"{error.message}, and the log may have continued after entry {cursor.index}"
+        raise Corrupt(text, remedy=_RESTORE) from error
     if cursor.index < mark.index:
         raise Corrupt(
             f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: "
