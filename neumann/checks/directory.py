@@ -1,4 +1,4 @@
-"""Reads every byte of a data directory and reports corrupt files. Changes nothing.
+"""Reads every byte of a data directory and reports corrupt or missing files. Changes nothing.
 
 It works beside a running server. As at startup, the sync mark decides how far the log is read: a batch after
 it may be half written. After a clean shutdown the log ends at the mark, and any data after it is corruption.
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from neumann.checks.state import State, state_in
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
-from neumann.errors import Corrupt, FormatTooNew, NotFound
+from neumann.errors import Corrupt, FormatTooNew, NotFound, RefusedByState, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import journal as journal_format
 from neumann.format import manifest as manifest_format
@@ -29,8 +29,13 @@ from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
 from neumann.progress import Progress
+from neumann.recovery import adopt
+from neumann.recovery.lineage import check_lineage
 from neumann.snapshot.publish import list_published
+from neumann.store.manifests import load_newest
 from neumann.store.table_reader import Table
+from neumann.wal.find import Expected, LogFiles, list_segments
+from neumann.wal.recover import examine
 from neumann.wal.scan import scan, used_bytes
 from neumann.wal.segment import Segment
 from neumann.wal.verify import verify_segment
@@ -41,6 +46,7 @@ _REMEDY_MEMBER = (
 )
 _AFTER_END = "data after the end of a cleanly closed log"
 _REMEDY_SLOTS = "the next start repairs one bad slot; if neither is readable, run neumann-admin rejoin"
+_REMEDY_MISSING = "start the node: it rebuilds or rejoins, or prints the recovery command"
 _REMEDY_RESTORED = "delete it: it only prevents the same restore from running twice"
 _REMEDY_JOURNAL = "rerun the interrupted command: wal-replay, init-cluster or rejoin"
 _REMEDY_REWRITTEN = "delete it: the node writes it again"
@@ -122,7 +128,7 @@ class _Pass:
             yield
         except FileNotFoundError:
             return
-        except (Corrupt, FormatTooNew) as error:
+        except (Corrupt, FormatTooNew, RefusedByState, WrongHistory) as error:
             details = (error.detail.get(name) for name in ("offset", "first_index"))
             offset, first_index = (value if isinstance(value, int) else None for value in details)
             self.report.corruption.append(
@@ -140,6 +146,8 @@ def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
     _verify_log(run, mark)
     _verify_store(run)
     _verify_published(run)
+    if not run.report.corruption and not disk.exists(paths.journal):  # a start finishes a swap first
+        _verify_start(run, mark)
     _note_unread(disk, paths, run.report)
     return run.report
 
@@ -283,6 +291,36 @@ def _verify_published(run: _Pass) -> None:
                 read.add(inode)
                 with run.checking(path, _REMEDY_PUBLISHED):
                     _verify_table(disk, path, report)
+
+
+def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
+    """Each file is intact. Check as a start does that none is missing, and that they fit together."""
+    disk, paths = run.disk, run.paths
+    with run.checking(paths.lock, _REMEDY_REWRITTEN):  # these have no content to check, but must be readable
+        disk.open(paths.lock).close()
+    disk.list(paths.scratch)
+    disk.exists(f"{paths.snapshots}/{names.LATEST}")
+    if not adopt.has_member_state(disk, paths):  # such as an extracted backup
+        with run.checking(paths.root, _REMEDY_MEMBER):
+            if adopt.newest_data(disk, paths) is None and adopt.has_log(disk, paths):
+                raise adopt.log_in_the_way(paths.root)
+        return
+    for path in (paths.vote, paths.identity, paths.sync_mark):
+        if not disk.exists(path):
+            run.report.corruption.append(Corruption(path, f"{path} is missing", _REMEDY_MISSING))
+    if mark is None or run.report.corruption:
+        return
+    with run.checking(paths.diverged, _REMEDY_MEMBER):
+        note = node_files.decode_diverged(read_file(disk, paths.diverged), paths.diverged)
+        raise Corrupt(f"{paths.diverged}: this replica has diverged: {note.text}")
+    with run.checking(paths.store, _REMEDY_MISSING):
+        identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
+        if manifest is None:
+            raise Corrupt(f"{paths.store} has no manifest")
+        check_lineage(disk, identity, manifest, mark, paths)
+        with run.checking(paths.wal, _REMEDY_MEMBER):
+            files = LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline)
+            examine(files, list_segments(files)[0], Expected(mark, manifest.point))
 
 
 def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:

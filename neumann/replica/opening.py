@@ -20,7 +20,7 @@ from neumann.env import Disk, Env, IoThread
 from neumann.env.files import naming, read_file, remove_temporaries
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format import frame as frame_format
-from neumann.format import names, node_files, special
+from neumann.format import node_files, special
 from neumann.format.frame import FrameHeader, Kind
 from neumann.format.ids import Candidate, Configuration, LogPoint
 from neumann.format.manifest import Manifest, layout_digest
@@ -29,10 +29,10 @@ from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
 from neumann.raft import FrameLog, InitialState
 from neumann.recovery import swap
+from neumann.recovery.lineage import check_lineage, is_own
 from neumann.replica.applier import ArchiveLag, holds_content
 from neumann.replica.watch_history import read_skipped
 from neumann.snapshot import publish
-from neumann.store import pair
 from neumann.store.manifests import check_usable, load_newest, write_manifest
 from neumann.store.store import LsmTree
 from neumann.upkeep.metrics import Metrics
@@ -44,10 +44,6 @@ log = logging.getLogger(__name__)
 _WAL_REPLAY = (
     "nothing was changed; this is the only voter, so no peer can supply it: restore it with neumann-admin "
     "wal-replay from the archive"
-)
-_PUT_THERE = (
-    "to continue with what was put there: stop the node, move raft/ away, then neumann-admin init-cluster "
-    "--bootstrap; to continue as a member of the cluster: neumann-admin rejoin"
 )
 
 
@@ -127,7 +123,7 @@ def _open_replica(
     vote_file.write(vote)
     remove_temporaries(disk, paths.store)
     manifest = _newest_manifest(disk, paths, identity, mark)
-    _check_lineage(disk, identity, manifest, mark, paths)
+    check_lineage(disk, identity, manifest, mark, paths)
     newest = manifest.point.index
     known = identity.node_id, manifest.configuration, newest
     log_loss = LogLoss(*known, vote, vote_file, mark, mark_file)
@@ -258,7 +254,7 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
     if manifest is not None and corruption is None:
         return manifest
     complete = [p for p in publish.list_published(disk, paths.snapshots) if p.complete and p.manifest]
-    own = [p for p in complete if p.manifest and _is_own(p.manifest, identity)]
+    own = [p for p in complete if p.manifest and is_own(p.manifest, identity)]
     published = next(iter(own or complete), None)
     if published is None or published.manifest is None:
         if manifest is None:
@@ -274,36 +270,6 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
         return published.manifest
     log.error("%s: the node resumes from snapshot %s and its log", corruption, manifest.snapshot_id)
     return manifest
-
-
-def _is_own(manifest: Manifest, identity: Identity) -> bool:
-    history = manifest.history
-    return (history.cluster_id, history.timeline) == (identity.cluster_id, identity.timeline)
-
-
-def _check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: SyncMark, paths: Paths) -> None:
-    history = manifest.history
-    if pair.is_copied(disk, paths):
-        here = "neumann-admin init-cluster --bootstrap --new-timeline"
-        newest = publish.latest(disk, paths.snapshots) or manifest.snapshot_id
-        raise RefusedByState(
-            f"a backup with snapshot {newest} was copied over the state of this node",
-            remedy=f"stop the node, and choose: {here} --snapshot {newest} takes the backup; {here} takes "
-            "what was here before, with its newest writes; while others serve: neumann-admin rejoin",
-        )
-    if not _is_own(manifest, identity):
-        raise RefusedByState(
-            f"{paths.store} is of cluster {history.cluster_id.hex()} timeline {history.timeline}, and this "
-            f"node is a member of {identity.cluster_id.hex()} timeline {identity.timeline}",
-            remedy=_PUT_THERE,
-        )
-    newer = names.manifest_name(mark.manifest_index, mark.manifest_term)
-    if manifest.point.index < mark.manifest_index and not disk.exists(f"{paths.store}/{newer}"):
-        raise RefusedByState(
-            f"the store was replaced by an older one: {paths.store} is at {manifest.point.index}, and this "
-            f"node had one at {mark.manifest_index} and a log up to {mark.index}",
-            remedy=_PUT_THERE,
-        )
 
 
 def _open_log(

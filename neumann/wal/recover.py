@@ -19,7 +19,7 @@ from neumann.format.frame import Frame, FrameHeader
 from neumann.format.ids import LogPoint
 from neumann.format.node_files import SyncMark
 from neumann.wal.classify import ENDS_BELOW_MANIFEST, Facts, Row, Verdict, classify
-from neumann.wal.find import Expected, Finder, Found, LogFiles, list_segments
+from neumann.wal.find import Expected, Finder, Found, LogFiles, Place, list_segments
 from neumann.wal.segment import Segment
 from neumann.wal.writer import Synced
 
@@ -81,8 +81,16 @@ def recover(
     files: LogFiles, expected: Expected, aside_directory: str, lose: Callable[[Loss], None] = refuse
 ) -> tuple[list[Segment], Recovery]:
     """The segments of the log, and what was found; Log.recover lists the errors."""
-    mark, _, durable_index = expected
     own, strays = list_segments(files)
+    found, row = examine(files, own, expected, lose)
+    return found.segments, _settle(files, found, row, strays, expected.mark, aside_directory)
+
+
+def examine(
+    files: LogFiles, own: list[Place], expected: Expected, lose: Callable[[Loss], None] = refuse
+) -> tuple[Found, Row]:
+    """Read and classify the segments `own`, with the errors of `recover`. Only `lose` changes anything."""
+    mark, _, durable_index = expected
     finder = Finder(files, own, expected)
     found = finder.find()
     if not found.segments:
@@ -104,7 +112,7 @@ def recover(
         last = found.segments[-1]
         end = Synced(last.first_index, last.end_bytes, found.end)
         lose(Loss(text, end, tail, tuple(found.configurations)))
-    return found.segments, _settle(files, found, row, strays, mark, aside_directory)
+    return found, row
 
 
 def _settle(

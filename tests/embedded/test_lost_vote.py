@@ -1,0 +1,76 @@
+"""Bug: a store that had lost raft/vote set its log aside, and served its last snapshot."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import neumann.sync
+from neumann.checks.directory import verify_directory
+from neumann.env.disk import RealDisk
+from neumann.errors import RefusedByState
+
+
+def admin(*words):
+    command = [f"{sys.prefix}/bin/neumann-admin", *map(str, words)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def lose_vote(data, **options):
+    with neumann.sync.open(data, **options) as db:
+        for number in range(6):
+            db.put("t", str(number), number)
+            if number == 1:
+                db.snapshot()
+    (data / "raft/vote").unlink()
+
+
+def count_rows(data, **options):
+    with neumann.sync.open(data, **options) as db:
+        return sum(db.get("t", str(number)) is not None for number in range(6))
+
+
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_open_refuses_and_prints_a_command_that_keeps_every_row(tmp_path, is_protected):
+    data, repo = tmp_path / "my data", tmp_path / "repo"
+    repo.mkdir()
+    options = {"protect": str(repo), "restore_if_missing": True} if is_protected else {}
+    lose_vote(data, **options)
+    with pytest.raises(RefusedByState) as refusal:
+        count_rows(data, **options)
+    ended = admin(*shlex.split(refusal.value.remedy.partition("neumann-admin ")[2]))
+    assert ended.returncode == 0, ended.stderr
+    assert count_rows(data, **options) == 6
+    if is_protected:
+        shutil.rmtree(data)
+        assert count_rows(data, **options) == 6
+
+
+def test_init_cluster_drops_the_log_only_for_a_named_snapshot(tmp_path):
+    data = tmp_path / "data"
+    lose_vote(data)
+    words = "init-cluster", "--bootstrap", "--data-dir", data, "--format", "json"
+    refused = admin(*words)
+    assert refused.returncode == RefusedByState.exit_code and not (data / "aside").exists()
+    copy = shutil.copytree(data, tmp_path / "copy", symlinks=True)
+    assert admin(*words, "--snapshot", (data / "raft/snapshots/latest").readlink()).returncode == 0
+    assert count_rows(data) == 2
+    command = json.loads(refused.stderr)["remedy"].partition("neumann-admin ")[2]
+    assert admin(*shlex.split(command.replace(str(data), str(copy)))).returncode == 0
+    assert count_rows(copy) == 6
+
+
+@pytest.mark.parametrize("remaining", ["wal", "sync-mark"])
+def test_the_log_or_its_mark_alone_shows_that_the_snapshot_is_not_all(tmp_path, remaining):
+    data = tmp_path / "data"
+    lose_vote(data)
+    (data / "raft" / ("sync-mark" if remaining == "wal" else "wal")).rename(tmp_path / "lost")
+    assert verify_directory(RealDisk(), str(data)).corruption
+    with pytest.raises(RefusedByState):
+        count_rows(data)
+    (data / "raft" / remaining).rename(tmp_path / "lost too")
+    assert not verify_directory(RealDisk(), str(data)).corruption
+    assert count_rows(data) == 2
