@@ -310,9 +310,9 @@ def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
             run.report.corruption.append(Corruption(path, f"{path} is missing", _REMEDY_MISSING))
     if mark is None or run.report.corruption:
         return
-    with run.checking(paths.diverged, _REMEDY_MEMBER):
-        note = node_files.decode_diverged(read_file(disk, paths.diverged), paths.diverged)
-        raise Corrupt(f"{paths.diverged}: this replica has diverged: {note.text}")
+    if disk.exists(paths.diverged):
+        what = f"{paths.diverged}: this replica has diverged, and does not serve"
+        run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_MEMBER))
     with run.checking(paths.store, _REMEDY_MISSING):
         identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
         if manifest is None:

@@ -262,3 +262,10 @@ def test_every_file(count, layout, fault):
         except AssertionError as error:
             failures.append(f"{path}: {error}".splitlines()[0])
     assert not failures, "\n".join(failures)
+
+
+def test_verification_fails_for_a_store_from_another_cluster():
+    disk, other = stopped(1, "no snapshot")[0].fork(), stopped(3, "two snapshots")[-1]
+    disk.remove_tree(PATHS.store)
+    undo(disk, other, PATHS.store)
+    assert [one.path for one in verify_directory(disk, PATHS.root).corruption] == [PATHS.store]
