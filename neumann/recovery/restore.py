@@ -41,6 +41,7 @@ from neumann.recovery.adopt import (
     Fork,
     SoleVoter,
     begin_timeline,
+    has_member_state,
     read_identity,
 )
 from neumann.recovery.catalog import Catalog, log_end
@@ -263,7 +264,7 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
     """RefusedByState if this command comes from advice that is out of date: the member's log here does not
     end at `index` any more. 0 means that there was none, and None that the advice said nothing."""
-    now = log_end(disk, paths)[1] if disk.exists(paths.vote) else 0
+    now = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
     if index not in (None, now):
         raise RefusedByState(
             f"the log in {paths.root} ends at {now}, and ended at {index} when this was advised",
@@ -329,7 +330,7 @@ def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None)
 def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
     """Refuse to replace a member of another cluster: the operator has named the wrong directory or
     archive."""
-    if not env.disk.exists(paths.vote) or not env.disk.exists(paths.identity):
+    if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
         return
     try:
         own = read_identity(env.disk, paths)

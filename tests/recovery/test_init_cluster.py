@@ -339,3 +339,12 @@ def test_all_of_its_refusals_have_an_exit_code(tmp_path: Path) -> None:
     with pytest.raises(NeumannError) as refused:
         begin(str(tmp_path / "x"), new_timeline=True)
     assert refused.value.exit_code == 9
+
+
+def test_the_advice_for_members_that_all_lost_their_votes_keeps_the_log(cluster: Cluster) -> None:
+    set_mark(cluster, cluster.log.last.index)
+    DISK.unlink(cluster.paths.vote)
+    on_disk = look(DISK, cluster.paths)
+    assert on_disk.vote and on_disk.end[1] == cluster.log.last.index
+    begin(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
+    assert ("t", "tail") in rows_in(DISK, cluster.root)
