@@ -11,7 +11,7 @@ neither backups nor log at the target: `expire` runs separately in each reposito
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from shlex import quote
 from typing import NamedTuple
@@ -19,7 +19,8 @@ from typing import NamedTuple
 from neumann.archive.push import push
 from neumann.backup import create, inventory
 from neumann.backup.checks import READ, Check, read_checks, verified, write_check
-from neumann.backup.extent import note_log
+from neumann.backup.extent import missing_log, note_log
+from neumann.backup.integrity import missing_backup
 from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
@@ -37,6 +38,7 @@ from neumann.errors import (
     RefusedByState,
     WrongHistory,
 )
+from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.checksum import digest
 from neumann.format.ids import Timeline
@@ -56,7 +58,7 @@ class CopyResult(NamedTuple):
     `newest_backup` is the id of the newest backup that both repositories now have, or "". `problems` has an
     error for each backup or log file that is corrupt or incomplete at the source, and was not copied, and for
     each one that is known to be corrupt at the target, and was not replaced. So has a timeline that is
-    retired only at the target.
+    retired only at the target, and one whose log has lost its end at the source.
     """
 
     location: str
@@ -84,15 +86,21 @@ def copy(
     """
     if _resolved(source.location) == _resolved(target.location):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
-    backups = source.backups()
+    recorded, backups = source.record_names(BACKUP), source.backups()
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
     parts = {name: source.read(f"{names.WAL}/{name}") for name in _log(source) if names.parse_part(name)}
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
+    unread = {f"{names.WAL}/{name}" for name, data in parts.items() if data is None}
+    found = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
+    unread |= {f"{names.SNAPSHOTS}/{name}" for name in found - {backup.id for backup in backups}}
+    for path in sorted(unread):
+        source.refuse_dangling(path)
     held = target.backups(with_records=False)
     here, there = with_histories(open_log(source), backups), with_histories(open_log(target), held)
     _check_owner(here, backups, there, held, target.location)
+    target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
     present = {backup.id for backup in held if backup.is_complete}
     lost = read_losses(target)
     passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
@@ -104,7 +112,11 @@ def copy(
         name: partial(_copy_backup, source, target, one, clock, intact, has_failed=not passed.get(name, True))
         for name, one in missing.items()
     }
-    work |= {name: partial(_copy_log, source, target, name) for name in _missing_log(source, target, listed)}
+    corrupt = {posixpath.basename(p.path): p.error for p in there.problems if isinstance(p.error, Corrupt)}
+    histories = [name for name in listed if name in corrupt and names.parse_history(name)]
+    work |= {name: partial(_replace_history, source, target, name) for name in histories}
+    for name in _missing_log(source, target, listed):
+        work.setdefault(name, partial(_copy_log, source, target, name))
     work |= {name: partial(_copy_lost_log, source, target, name) for name in lost.segments if name in listed}
     work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
     work |= {
@@ -129,6 +141,8 @@ def copy(
     if log_files and not problems:
         _remove_sealed_parts(target, parts, log_files)
         note_log(target)
+    problems += [corrupt[name] for name in sorted(corrupt.keys() - listed) if names.parse_history(name)]
+    problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
     for timeline in sorted((there.retired & here.histories.keys()) - here.retired):
         problems.append(_retired_only_there(source, target, timeline))
     newest = next((backup.id for backup in backups if backup.id in present), "")
@@ -174,6 +188,14 @@ def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeli
     )
 
 
+def _lost_at_source(source: RepositoryFiles, listed: list[str], absent: set[str]) -> Iterator[NeumannError]:
+    """What the source's records name, and it lacks: wal/ or snapshots/ may be an empty mount point."""
+    yield from (gap for gap in missing_log(source, listed) if "end_of" in gap.detail)
+    for name in sorted(absent.intersection(source.record_names(BACKUP))):  # deletion removes the record first
+        if not read_losses(source).has(source, error := missing_backup(source, name)):
+            yield error
+
+
 def _has_expired(source: RepositoryFiles, name: str) -> bool:
     """Whether a backup or log file that disappeared during the copy was marked for deletion."""
     return not source.marked().paths.isdisjoint([f"{names.SNAPSHOTS}/{name}", f"{names.WAL}/{name}"])
@@ -210,6 +232,16 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
 def _copy_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
     return push(source.files, path, target.folder(names.WAL), create=is_history).bytes
+
+
+def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    """While a history file is corrupt, the target accepts no segment of its timeline."""
+    path = f"{source.location}/{names.WAL}/{name}"
+    data = read_file(source.files, path)
+    if history_format.decode(data, path).timeline != names.parse_history(name):
+        raise Corrupt(f"{path} is the history of another timeline")
+    target.write(f"{names.WAL}/{name}", data)
+    return len(data)
 
 
 def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:

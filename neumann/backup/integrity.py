@@ -53,10 +53,7 @@ def check_backups(repository: RepositoryFiles) -> Backups:
                 result.problems.append(error)
     present = {backup.id for backup in result.found}
     for name in sorted(set(repository.record_names(BACKUP)) - present):  # deletion removes the record first
-        path = f"{repository.snapshots}/{name}"
-        remedy = f"copy it back, or accept the loss: delete {repository.location}/records/backup/{name}.json"
-        what = f"{path} is missing, and `expire` did not delete it"
-        result.problems.append(Corrupt(what, remedy=remedy, detail={"path": path}))
+        result.problems.append(missing_backup(repository, name))
     harmless = unfinished(repository, result.found)
     for backup in (one.published for one in result.found if not one.is_complete):
         if backup.id in harmless:
@@ -68,6 +65,14 @@ def check_backups(repository: RepositoryFiles) -> Backups:
             what = f"{backup.path}: {backup.corruption}"
             result.problems.append(Corrupt(what, remedy=remedy, detail={"path": backup.path}))
     return result
+
+
+def missing_backup(repository: RepositoryFiles, name: str) -> Corrupt:
+    """The error for a backup of which only the record is left."""
+    path = f"{repository.snapshots}/{name}"
+    remedy = f"copy it back, or accept the loss: delete {repository.location}/records/backup/{name}.json"
+    what = f"{path} is missing, and `expire` did not delete it"
+    return Corrupt(what, remedy=remedy, detail={"path": path})
 
 
 def check_owner_of_records(

@@ -46,7 +46,7 @@ from neumann.backends.base import Backend
 from neumann.backends.location import normalize
 from neumann.backends.prefetch import read_each
 from neumann.backends.router import Backends
-from neumann.errors import BadInput, Corrupt, NotFound
+from neumann.errors import BadInput, Corrupt, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.checksum import crc32c
 from neumann.format.manifest import Manifest
@@ -120,13 +120,34 @@ class RepositoryFiles:
         self, backends: Backends, location: str, token: bytes, encryption_key_file: str = ""
     ) -> None:
         """`location` is absolute. `token` is random, and makes the names of this writer's records unique.
-        NotFound if a directory is missing: it may be a volume that is not mounted."""
+        NotFound if a directory is missing: it may be a volume that is not mounted. RefusedByState if its log
+        or its backups are behind a dangling link."""
         self.files = backends
         self.location = normalize(location, "the repository")
         self.backend = backends.repository(self.location, encryption_key_file)
         self.token = token
         if self.backend.capabilities.directories:
             sources.directory(backends, self.location, "the repository")
+        self.refuse_dangling(names.WAL)
+        self.refuse_dangling(names.SNAPSHOTS)
+
+    def refuse_dangling(self, path: str) -> None:
+        """RefusedByState if `path` or a directory above it is a symbolic link whose target is missing. It
+        would read as empty or absent, although its files may be on a volume that is not mounted."""
+        if not path or not self.backend.capabilities.directories:
+            return
+        try:
+            self.backend.stat(path)
+        except FileNotFoundError:
+            parent, _, name = path.rpartition("/")
+            if not (entries := self.backend.list(parent)):
+                self.refuse_dangling(parent)
+            elif name in entries and entries[name].kind == "link":
+                raise RefusedByState(
+                    f"{self.location}/{path} is a symbolic link whose target is missing",
+                    remedy="mount its volume; if those files are lost, delete the link",
+                    detail={"path": f"{self.location}/{path}"},
+                ) from None
 
     @property
     def snapshots(self) -> str:
@@ -183,6 +204,8 @@ class RepositoryFiles:
     def record_names(self, kind: str) -> list[str]:
         """The names of all records of a kind, sorted. Reads none of them."""
         files = self.files.list(f"{self.location}/{RECORDS}/{kind}")
+        if not files:
+            self.refuse_dangling(f"{RECORDS}/{kind}")
         return [file.removesuffix(_SUFFIX) for file in files if file.endswith(_SUFFIX)]
 
     def records(self, kind: str) -> Records:
@@ -200,6 +223,8 @@ class RepositoryFiles:
                 found.corrupt[name] = body
             elif body is not None:
                 found.good[name] = body
+            else:
+                self.refuse_dangling(f"{RECORDS}/{kind}/{name}{_SUFFIX}")
         return found
 
     def read_records(self, kind: str) -> dict[str, dict[str, Any]]:
