@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 
 import pytest
@@ -79,6 +80,18 @@ def test_copies_convert_in_both_directions_and_the_key_can_change(admin, site, t
         "backup-copy", sealed, "--repo", plain, "--target-key-file", site / "other", "--format", "json"
     )
     assert (again.code, again.json["moved_bytes"]) == (0, 0)
+
+
+def test_a_key_change_prints_the_command_for_each_copy(admin, site, tmp_path):
+    sealed, offsite = shutil.copytree(site / "sealed", tmp_path / "sealed"), tmp_path / "second site"
+    offsite.mkdir()
+    both = tmp_path / "both"
+    both.write_text((site / "key").read_text() + (site / "other").read_text())
+    assert admin("backup-copy", offsite, "--repo", sealed, KEY, both).code == 0
+    change = ("key-change", site / "other", "--repo", sealed, KEY, both)
+    assert admin(*change, "--format", "json").json["copies"] == [str(offsite)]
+    assert admin(*shlex.split(admin(*change).out.splitlines()[-1])[1:]).code == 0
+    assert admin("backup-list", "--repo", offsite, KEY, site / "other").code == 0
 
 
 @pytest.mark.parametrize(

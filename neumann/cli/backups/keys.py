@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
+
 import click
 
 from neumann.backends.keys import create_key_file
+from neumann.backup.repository import COPY
 from neumann.cli import settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.directories import open_repository, repo_option
@@ -14,6 +17,7 @@ _CREATED = """\
 wrote a new key to {path}
 Without this file the backups are lost: keep a copy away from the nodes and the repository.
 Copy it to every node, and set [backup] encryption_key_file there."""
+_COPIES = "Copies of it keep their key. Before you remove the old key, change it in every copy that uses it."
 
 
 @subcommand("key-create")
@@ -35,11 +39,15 @@ def key_change(call: Call, new_file: str, repo: str | None) -> None:
     """Make the repository open with the key in NEW_FILE instead of the current one. No data is rewritten.
 
     A key file may hold several keys, one per line. Add the new key to the file of every node first, and
-    remove the old one afterwards.
+    remove the old one afterwards. A copy at a second site keeps the old key until you run this there too.
     """
     with open_repository(call, repo) as repository:
         if not call.key_file:
             raise WrongKey(f"{repository.location} is not encrypted", remedy="convert it with backup-copy")
-        repository.files.change_key(repository.location, call.key_file, settings.absolute(new_file))
-    location = repository.location
-    call.show({"repository": location}, lambda: f"{location} now opens with {new_file}")
+        location, new_path = repository.location, settings.absolute(new_file)
+        copies = sorted(record["place"] for record in repository.records(COPY).good.values())
+        repository.files.change_key(location, call.key_file, new_path)
+    command = ["neumann-admin", "key-change", new_path, "--encryption-key-file", call.key_file, "--repo"]
+    commands = [f"  {shlex.join([*command, copy])}" for copy in copies]
+    text = "\n".join([f"{location} now opens with {new_file}", _COPIES, *commands])
+    call.show({"repository": location, "copies": copies}, lambda: text)
