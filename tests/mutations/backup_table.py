@@ -231,4 +231,18 @@ BUGS = (
         "replica.wal.end_at(index) is None:",
         SIMULATED + "test_a_copy_with_a_log_of_the_same_length_does_not_continue_the_original",
     ),
+    Bug(
+        "a part that has grown counts as lost, and a truncated one does not",
+        WATCH,
+        "there[name] < size",
+        "there[name] > size",
+        "protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
+    ),
+    Bug(
+        "a backup is written to a repository whose log has vanished",
+        "backup/guard.py",
+        " or had_log(repository, history.timeline)",
+        "",
+        "backup/test_unreachable.py::test_no_backup_is_stored_beside_a_log_that_has_vanished",
+    ),
 )
