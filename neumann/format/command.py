@@ -329,13 +329,24 @@ def _is_usual_row(table: object, key: object, value: object, own: Limits) -> boo
     return True
 
 
+def batch_too_large(operations: int, expiring: int, limit: int) -> TooLarge:
+    """The error in the caller's terms: the expiry records are rows of the batch, but not its operations."""
+    twice = f", of which {expiring} set an expiry and count twice" if expiring else ""
+    return TooLarge(
+        f"batch of {operations} operations{twice}; the limit is {limit}",
+        remedy="split the batch, or raise limits.batch_rows_max",
+        detail={"operations": operations, "expiring": expiring, "limit": limit},
+    )
+
+
 def _check_batch(table: object, key: object, condition: object, rows: object, own: Limits) -> None:
     if table != "" or key != "" or condition is not None or type(rows) is not tuple:
         raise BadInput("a batch has empty table and key, no condition, and an array of operations")
     if not rows:
         raise BadInput("a batch without operations")
     if len(rows) > min(own.batch_rows_max, limits.BATCH_ROWS_MAX):
-        raise TooLarge(f"batch of {len(rows)} rows; the limit is {own.batch_rows_max}")
+        records = sum(type(row) is tuple and row[:2] == (PUT, EXPIRY_TABLE) for row in rows)
+        raise batch_too_large(len(rows) - records, records, own.batch_rows_max)
     for row in rows:
         if type(row) is not tuple or len(row) != 5:
             raise BadInput("an operation of a batch is an array of five: op, table, key, condition, value")

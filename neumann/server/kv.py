@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Any
 
 from neumann.config import LimitsConfig
-from neumann.errors import BadInput, ConditionFailed, NeumannError, NotFound, TooLarge
+from neumann.errors import BadInput, ConditionFailed, NeumannError, NotFound
 from neumann.format import command, values
 from neumann.format.limits import COMMAND_BYTES_MAX
 from neumann.format.times import time_text
@@ -202,15 +202,15 @@ class KvRoutes:
         if records := {at: _record(put) for at, put in enumerate(puts) if "expires_in" in put}:
             command.check_expiry(self._node.feature_level)
             ops += command.effective_records(ops, records)
-            self._check_rows(len(ops))
+            self._check_rows(len(inputs["ops"]), len(ops) - len(inputs["ops"]))
         encoded = command.encode_batch(ops)
         if any(map(_has_value, ops)):
             encoded = command.encode_batch(await asyncio.gather(*map(self._as_stored, ops)))
         return await self._write(encoded, inputs)
 
-    def _check_rows(self, rows: int) -> None:
-        if rows > (most := self._node.config.limits.batch_rows_max):
-            raise TooLarge(f"batch of {rows} rows; the limit is {most}")
+    def _check_rows(self, operations: int, expiring: int = 0) -> None:
+        if operations + expiring > (most := self._node.config.limits.batch_rows_max):
+            raise command.batch_too_large(operations, expiring, most)
 
     async def _as_stored(self, op: _Op) -> _Op:
         """The same op. If the row has the value of `if_value`, the condition gets the row's own bytes.

@@ -1,0 +1,27 @@
+"""A batch that is too large is reported in the caller's operations, without the rows that record expiry."""
+
+import pytest
+
+import neumann
+from neumann.errors import TooLarge
+
+SIZES = pytest.mark.parametrize(("operations", "expiring"), [(11, 0), (7, 4)])
+
+
+@SIZES
+async def test_over_http(web, operations, expiring):
+    puts = [{"table": "t", "key": str(n), "value": n} for n in range(operations)]
+    for put in puts[:expiring]:
+        put["expires_in"] = 60
+    refused = await web.ask("POST", "/kv", {"ops": [{"put": put} for put in puts]})
+    assert refused.status == 413
+    assert refused.body["detail"] == {"operations": operations, "expiring": expiring, "limit": 10}
+
+
+@SIZES
+async def test_in_python(tmp_path, operations, expiring):
+    puts = [neumann.Put("t", str(n), n, expires_in=60 if n < expiring else None) for n in range(operations)]
+    async with neumann.open(str(tmp_path / "data"), batch_rows_max=10) as db:
+        with pytest.raises(TooLarge) as refused:
+            await db.batch(puts)
+    assert refused.value.detail == {"operations": operations, "expiring": expiring, "limit": 10}
