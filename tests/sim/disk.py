@@ -14,9 +14,9 @@ the disk that `crash` returned.
 
 from __future__ import annotations
 
-import copy
 import errno
 import os
+import pickle
 import posixpath
 from collections.abc import Callable
 from functools import lru_cache
@@ -161,7 +161,7 @@ class SimDisk:
     def fork(self) -> SimDisk:
         """An independent copy of the present state, without locks."""
         other = self._successor()
-        other._root, other._pending = copy.deepcopy((self._root, self._pending))
+        other._root, other._pending = pickle.loads(pickle.dumps((self._root, self._pending)))
         return other
 
     def fail_sync(self, path_part: str = "") -> None:
