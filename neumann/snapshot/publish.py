@@ -17,6 +17,7 @@ stored in `tables/` beside `snapshots/`, once for all snapshots: `table_path` fi
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import posixpath
 from collections.abc import Iterator
@@ -242,7 +243,9 @@ def _link_target(disk: Files, path: str) -> str | None:
     """The content of a symbolic link; None if there is nothing, or no link."""
     try:
         return disk.read_link(path)
-    except OSError:
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOENT, errno.ENOTDIR):
+            raise
         return None
 
 
