@@ -91,7 +91,7 @@ def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: i
     due: set[str] = set()
     marked: set[str] = set()
     old = []
-    for name, record in repository.records(MARKED).good.items():
+    for name, record in repository.read_records(MARKED).items():
         age_ns = now_ns - record["condemned_ns"]
         if age_ns >= 0:  # if the clock was set back, the hour starts again
             marked |= set(record["files"])
@@ -132,6 +132,8 @@ def _carry_out(
     if expiry.deleted:
         catalog = open_log(repository)
         again = inventory.take(repository, running, catalog)
+        if again.facts.suspended:
+            raise Unavailable(f"nothing was deleted: {again.facts.suspended}", remedy="run expire again")
         going = _deletes(repository, again, policy.plan(again.facts, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
         forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
