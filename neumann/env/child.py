@@ -11,6 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from socket import socket
     from subprocess import Popen
 
 _PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -27,6 +28,27 @@ def python_command(code: str) -> list[str]:
     if _PACKAGE_ROOT not in path:
         path.insert(0, _PACKAGE_ROOT)
     return [_interpreter(), "-P", "-c", f"import sys; sys.path[:] = {path!a}; {code}"]
+
+
+def start_helper(code: str) -> tuple[Popen[bytes], socket]:
+    """A child that runs `code`, and a blocking socket to it. Its first argument is the other end.
+
+    The standard streams can't be the channel: any module, such as a `sitecustomize`, may print. The child has
+    its own process group, because Ctrl-C is for the parent."""
+    from socket import socketpair  # a short command does without these
+    from subprocess import DEVNULL, Popen
+
+    ours, theirs = socketpair()
+    with theirs:
+        for end in (ours, theirs):
+            end.setblocking(True)  # whatever socket.setdefaulttimeout says
+        fd = theirs.fileno()
+        try:
+            command = [*python_command(code), str(fd)]
+            return Popen(command, stdin=DEVNULL, stdout=DEVNULL, pass_fds=(fd,), process_group=0), ours
+        except OSError:
+            ours.close()
+            raise
 
 
 def _interpreter() -> str:

@@ -6,19 +6,19 @@ It dies with the command, so it writes nothing once the command's lock is gone.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from neumann.env import priority, worker
-from neumann.env.child import python_command
+from neumann.env.child import start_helper
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Files
 from neumann.errors import StorageFailed
 
 if TYPE_CHECKING:
+    from socket import socket
     from subprocess import Popen
 
 _HELPERS_MAX = 3
@@ -42,7 +42,7 @@ class Helpers:
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self._started: list[Popen[bytes]] = []
+        self._channels: dict[Popen[bytes], socket] = {}
         self._busy: deque[Popen[bytes]] = deque()
         self._results: list[dict[str, Any]] = []
 
@@ -52,10 +52,8 @@ class Helpers:
         if len(self._busy) == self.count:
             self._collect_oldest()
         try:
-            process = next((one for one in self._started if one not in self._busy), None) or self._start()
-            assert process.stdin is not None
-            process.stdin.write(request)
-            process.stdin.flush()
+            process = next((one for one in self._channels if one not in self._busy), None) or self._start()
+            self._channels[process].sendall(request)
         except OSError as error:
             raise StorageFailed(f"can't send a job to a helper process: {error}", remedy=_REMEDY) from error
         self._busy.append(process)
@@ -69,21 +67,19 @@ class Helpers:
 
     def close(self) -> None:
         """Kill all helpers."""
-        for process in self._started:
-            with contextlib.suppress(BrokenPipeError), process:  # a part of a job may still be unsent
+        for process, channel in self._channels.items():
+            with channel, process:
                 process.kill()
 
     def _collect_oldest(self) -> None:
         process = self._busy.popleft()
-        assert process.stdout is not None
-        answer = worker.read_message(process.stdout)
+        with self._channels[process].makefile("rb") as source:
+            answer = worker.read_message(source)
         if answer is None:
             raise StorageFailed(f"a helper process died with status {process.wait()}", remedy=_REMEDY)
         self._results.append(worker.decode_result(answer))
 
     def _start(self) -> Popen[bytes]:
-        from subprocess import PIPE, Popen  # a short command does without it
-
-        command = python_command(_DIE_WITH_PARENT + worker.PROGRAM)
-        self._started.append(Popen(command, stdin=PIPE, stdout=PIPE, process_group=0))  # Ctrl-C is for us
-        return self._started[-1]
+        process, channel = start_helper(_DIE_WITH_PARENT + worker.PROGRAM)
+        self._channels[process] = channel
+        return process

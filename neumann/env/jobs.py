@@ -15,7 +15,7 @@ import subprocess
 from collections.abc import Mapping
 from typing import Any
 
-from neumann.env.child import exit_status, python_command
+from neumann.env.child import exit_status, start_helper
 from neumann.env.priority import BE_IDLE
 from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job
 from neumann.errors import StorageFailed
@@ -102,22 +102,8 @@ class _Helper:
 
     def _start(self) -> None:
         lower = BE_IDLE if self._is_idle else f"import os; os.nice({_NICE}); "
-        ours, theirs = socket.socketpair()
-        with theirs:
-            theirs.setblocking(True)  # whatever socket.setdefaulttimeout says
-            try:
-                # In its own process group: Ctrl-C is for the application, which then closes the store.
-                self._process = subprocess.Popen(
-                    python_command(lower + PROGRAM),
-                    stdin=theirs.fileno(),
-                    stdout=theirs.fileno(),
-                    process_group=0,
-                )
-            except OSError:
-                ours.close()
-                raise
-        ours.setblocking(False)
-        self._channel = ours
+        self._process, self._channel = start_helper(lower + PROGRAM)
+        self._channel.setblocking(False)
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:

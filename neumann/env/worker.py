@@ -1,4 +1,4 @@
-"""The helper process: reads jobs from standard input, and writes their results to standard output.
+"""The helper process: reads jobs from an inherited socket, and writes their results to it.
 
 A message is a length (4 bytes, little-endian) and MessagePack: [function, params] in, [error or nil, result]
 out. The process ends when its input ends, so it never outlives its node.
@@ -21,8 +21,8 @@ from neumann.errors import Corrupt, NeumannError, StorageFailed
 from neumann.format.rpc import error_from_wire, error_to_wire, pack
 
 LENGTH_BYTES = 4
-PROGRAM = f"from {__name__} import main; main()"
-"""For `python -c`."""
+PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
+"""For `child.start_helper`."""
 
 
 def encode_job(function: str, params: Mapping[str, object]) -> bytes:
@@ -53,12 +53,14 @@ def _encode(message: object) -> bytes:
     return len(packed).to_bytes(LENGTH_BYTES, "little") + packed
 
 
-def main() -> None:
-    """Serve until the end of the input."""
+def main(channel: int | None = None) -> None:
+    """Serve until the end of the input. Release 0.3.0 passes no descriptor and uses the standard streams; it
+    starts this module when an upgrade has replaced its files."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()
     is_first = True
-    source, sink = sys.stdin.buffer, sys.stdout.buffer
+    source: IO[bytes] = sys.stdin.buffer if channel is None else os.fdopen(channel, "rb")
+    sink: IO[bytes] = sys.stdout.buffer if channel is None else os.fdopen(os.dup(channel), "wb")
     while request := read_message(source):
         answer = _encode(_answer(request))
         try:
