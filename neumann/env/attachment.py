@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
 import io
 import logging
 import os
@@ -30,6 +29,7 @@ from typing import Any, NamedTuple, TypeVar
 from neumann.env import local
 from neumann.env.child import python_command
 from neumann.env.disk import RealDisk
+from neumann.env.lock import try_lock, try_lock_directory
 from neumann.errors import NeumannError, RefusedByState, Unavailable
 from neumann.format import rpc
 
@@ -218,7 +218,7 @@ class Attachment:
         try:
             is_starter = has_spawned = False
             while not self._leaving.is_set():
-                is_starter = is_starter or _try_lock(start_lock)
+                is_starter = is_starter or try_lock(start_lock.fileno())
                 if (messages := self._greet(may_replace=is_starter)) or has_spawned:
                     return messages
                 has_spawned = is_starter and self._spawn()
@@ -239,9 +239,13 @@ class Attachment:
         return None
 
     def _spawn(self) -> bool:
-        """Start a node process, which inherits the lock and the listening socket. False while one exists."""
-        with _no_fork, self._open_file(local.NODE_LOCK) as lock:
-            if not _try_lock(lock):
+        """Start a node process, which inherits the locks and the listening socket. False while one exists.
+
+        The directory is locked too, because the lock files may have been deleted."""
+        with _no_fork, self._open_file(local.NODE_LOCK) as lock, contextlib.ExitStack() as stack:
+            directory = os.open(local.run_directory(self._data_dir), os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, directory)
+            if not (try_lock(lock.fileno()) and try_lock_directory(directory)):
                 return False
             with (
                 local.listen(self._data_dir, local.CONTROL) as control,
@@ -255,7 +259,7 @@ class Attachment:
                     stdin=subprocess.PIPE,
                     stdout=stderr,
                     stderr=stderr,
-                    pass_fds=(control.fileno(), lock.fileno()),
+                    pass_fds=(control.fileno(), lock.fileno(), directory),
                     start_new_session=True,  # signals to the application's process group must not reach it
                 ) as process:
                     process.communicate(self._claim.request)
@@ -276,14 +280,6 @@ class Attachment:
             f"can't run a node process in {self._data_dir}: {error}",
             remedy="name a writable directory on a local file system, owned by the user of the application",
         )
-
-
-def _try_lock(file: io.FileIO) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 # --- fork and exit -------------------------------------------------------------------------------

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from neumann.env.files import no_file
-from neumann.env.interfaces import KINDS, File, FileStat
-from neumann.errors import InUse
+from neumann.env.interfaces import KINDS, File, FileStat, Lock
+from neumann.env.lock import DirectoryLock
 
 _NO_FILE = frozenset({errno.EISDIR, errno.ENXIO, errno.ENODEV})
 """The errors of open(2) for a directory that is to be written, and for sockets and devices."""
@@ -121,25 +121,6 @@ class RealFile:
         os.close(self._fd)
 
 
-_locked: set[int] = set()
-"""Descriptors that hold a lock. A forked child closes its copies: they would keep the lock after the parent's
-end."""
-
-
-def _release(fd: int) -> None:
-    if fd in _locked:
-        _locked.remove(fd)
-        os.close(fd)
-
-
-def _release_all() -> None:
-    for fd in list(_locked):
-        _release(fd)
-
-
-os.register_at_fork(after_in_child=_release_all)
-
-
 class RealDisk:
     """See interfaces.Disk."""
 
@@ -222,27 +203,8 @@ class RealDisk:
         found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
 
-    def lock(self, path: str) -> Callable[[], None]:
-        try:
-            fd = os.open(path, _WRITE | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        except OSError as error:
-            if error.errno == errno.ELOOP:
-                raise no_file(path, "link") from error
-            raise
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            holder = os.pread(fd, 64, 0).decode(errors="replace").strip()
-            os.close(fd)
-            raise InUse(
-                f"{os.path.dirname(path)} is in use by process {holder or '(unknown)'}",
-                remedy="stop that server first",
-                detail={"lock": path},
-            ) from None
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        _locked.add(fd)
-        return lambda: _release(fd)
+    def lock(self, path: str) -> Lock:
+        return DirectoryLock(path)
 
 
 def _kind(mode: int) -> str:
@@ -289,32 +251,3 @@ def link_out_of(root: str, names: re.Pattern[str] = re.compile(".*")) -> str:
             if os.path.islink(path) and not os.path.realpath(path).startswith(f"{inside}/"):
                 return path
     return ""
-
-
-def lock_holder(path: str) -> int:
-    """The process that holds `RealDisk.lock(path)`, or 0. It does not try the lock: even a short try could
-    make a starting server refuse to start. A holder in another pid namespace is not found."""
-    try:
-        inode = os.stat(path).st_ino
-        with open("/proc/locks", encoding="ascii") as file:
-            held = [line.split() for line in file]
-    except OSError:
-        return 0
-    for _, kind, _, _, pid, place, *_ in (words for words in held if "->" not in words):
-        if kind == "FLOCK" and int(place.rpartition(":")[2]) == inode and _has_open(int(pid), path):
-            return int(pid)
-    return 0
-
-
-def _has_open(pid: int, path: str) -> bool:
-    """Whether that process has this very file open, and not one with the same number on another file system.
-    True also for a process that this one may not inspect."""
-    try:
-        opened = os.listdir(f"/proc/{pid}/fd")
-    except OSError:
-        return True
-    for fd in opened:
-        with contextlib.suppress(OSError):
-            if os.path.samefile(f"/proc/{pid}/fd/{fd}", path):
-                return True
-    return False

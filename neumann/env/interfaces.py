@@ -187,8 +187,20 @@ class Disk(WritableFiles, Protocol):
         """Free space on that file system for an ordinary user."""
         ...
 
-    def lock(self, path: str) -> Callable[[], None]:
-        """Hold an exclusive lock on that file until the returned function is called; InUse if it is taken."""
+    def lock(self, path: str) -> Lock:
+        """Lock that file and its directory exclusively; InUse if either is locked already."""
+        ...
+
+
+class Lock(Protocol):
+    """The lock of a directory. It holds even if its file is deleted."""
+
+    def __call__(self) -> None:
+        """Release it."""
+        ...
+
+    def renew(self) -> None:
+        """Create and lock the file again if it was deleted; InUse if an earlier release was faster."""
         ...
 
 

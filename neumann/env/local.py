@@ -4,7 +4,7 @@
   rpc               socket: the client protocol
   http              socket: the HTTP API, for neumann-admin
   control           socket: applications attach and detach (env/attachment.py)
-  node.lock         held by the node process for its lifetime
+  node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
   stderr            the node process's standard error
 """

@@ -101,6 +101,17 @@ class SimFile:
             raise _error(errno.EBADF, self._path)
 
 
+class SimLock:
+    """See env.interfaces.Lock."""
+
+    def __init__(self, release: Callable[[], None], renew: Callable[[], None]) -> None:
+        self._release = release
+        self.renew = renew
+
+    def __call__(self) -> None:
+        self._release()
+
+
 class SimDisk:
     """See interfaces.Disk and the module. `operations` counts the changes so far.
 
@@ -345,16 +356,20 @@ class SimDisk:
         self._node(path)
         return max(0, self.capacity_bytes - self.used_bytes())
 
-    def lock(self, path: str) -> Callable[[], None]:
-        if self._find(path) is None:
-            self.open(path, write=True, create=True)
-        number = self._node(path).number
+    def lock(self, path: str) -> SimLock:
+        number = self._node(posixpath.dirname(path)).number
         if number in self._locked:
             raise InUse(
                 f"{posixpath.dirname(path)} is in use by another process", remedy="stop that server first"
             )
+
+        def create() -> None:
+            if self._find(path) is None:
+                self.open(path, write=True, create=True)
+
+        create()
         self._locked.add(number)
-        return lambda: self._locked.discard(number)
+        return SimLock(lambda: self._locked.discard(number), create)
 
     # --- paths -----------------------------------------------------------------------------------
 

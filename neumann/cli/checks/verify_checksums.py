@@ -29,7 +29,8 @@ from neumann.cli.directories import (
     open_backends,
     open_repository,
 )
-from neumann.env.disk import RealDisk, lock_holder
+from neumann.env.disk import RealDisk
+from neumann.env.lock import lock_holder
 from neumann.errors import (
     BadInput,
     Corrupt,

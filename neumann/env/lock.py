@@ -1,0 +1,138 @@
+"""The lock of a data directory: flock on the directory itself, and on a file in it.
+
+The file alone is not enough, because anyone can delete it, and the next process would lock a new one. It is
+still needed: it names the holder, it works between hosts on NFS, and releases up to 0.3.0 lock nothing else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+
+from neumann.env.files import no_file
+from neumann.errors import InUse
+
+_UNSUPPORTED = frozenset({errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP})
+"""Some network file systems lock only files."""
+
+_held: set[DirectoryLock] = set()
+"""A forked child closes its copies of the descriptors: they would keep the lock after the parent's end."""
+
+
+class DirectoryLock:
+    """See interfaces.Lock."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._fds = [os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)]
+        _held.add(self)
+        try:
+            if not try_lock_directory(self._fds[0]):
+                raise self._in_use()
+            self._lock_file()
+        except BaseException:
+            self()
+            raise
+
+    def __call__(self) -> None:
+        _held.discard(self)
+        while self._fds:
+            os.close(self._fds.pop())
+
+    def renew(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(self._fds[-1]), os.stat(self._path)):
+                return
+        self._lock_file()
+        os.close(self._fds.pop(1))
+
+    def _lock_file(self) -> None:
+        try:  # never through a symbolic link: it may point anywhere, and root may be writing
+            fd = os.open(self._path, os.O_RDWR | os.O_NOFOLLOW | os.O_CREAT, 0o640)
+        except OSError as error:
+            if error.errno == errno.ELOOP:
+                raise no_file(self._path, "link") from error
+            raise
+        self._fds.append(fd)
+        try:
+            if not try_lock(fd):
+                raise self._in_use()
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        except BaseException:
+            os.close(self._fds.pop())
+            raise
+
+    def _in_use(self) -> InUse:
+        holder = ""
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+        with contextlib.suppress(OSError), open(os.open(self._path, flags), "rb") as file:  # for the message
+            holder = file.read(64).decode(errors="replace").strip()
+        holder = holder or str(lock_holder(self._path) or "(unknown)")
+        return InUse(
+            f"{os.path.dirname(self._path)} is in use by process {holder}",
+            remedy="stop that server first",
+            detail={"lock": self._path},
+        )
+
+
+def try_lock(fd: int) -> bool:
+    """Lock an open file until it is closed. False if it is locked already."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def try_lock_directory(fd: int) -> bool:
+    """The same for a directory. True where directories can't be locked, so lock a file in it too."""
+    try:
+        return try_lock(fd)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return True
+
+
+def _release_all() -> None:
+    for lock in list(_held):
+        lock()
+
+
+os.register_at_fork(after_in_child=_release_all)
+
+
+def lock_holder(path: str) -> int:
+    """The process that holds `RealDisk.lock(path)`, or 0. It does not try the lock: even a short try could
+    make a starting server refuse to start. A holder in another pid namespace is not found."""
+    return _holder_of(path) or _holder_of(os.path.dirname(path))
+
+
+def _holder_of(path: str) -> int:
+    try:
+        inode = os.stat(path).st_ino
+        with open("/proc/locks", encoding="ascii") as file:
+            held = [line.split() for line in file]
+    except OSError:
+        return 0
+    for _, kind, _, _, pid, place, *_ in (words for words in held if "->" not in words):
+        if kind == "FLOCK" and int(place.rpartition(":")[2]) == inode and _has_open(int(pid), path):
+            return int(pid)
+    return 0
+
+
+def _has_open(pid: int, path: str) -> bool:
+    """Whether that process has this very file open, and not one with the same number on another file system.
+    True also for a process that this one may not inspect."""
+    try:
+        opened = os.listdir(f"/proc/{pid}/fd")
+    except OSError:
+        return True
+    for fd in opened:
+        with contextlib.suppress(OSError):
+            if os.path.samefile(f"/proc/{pid}/fd/{fd}", path):
+                return True
+    return False
