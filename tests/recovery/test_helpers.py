@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -112,19 +113,20 @@ def test_a_bad_table_is_found(tmp_path: Path, keys: str, said: str) -> None:
 def test_a_helper_dies_with_its_command() -> None:
     """Its input stays open here, as a busy helper doesn't see it end. It holds stderr while it lives."""
     script = f"""
-import signal
+import signal, socket
 from neumann.env.helpers import Helpers
 helper = Helpers(1)
 helper.submit({VERIFY!r}, {{"tables": []}})
 helper.results()
-print(helper._started[0].stdin.fileno(), flush=True)
+socket.send_fds(socket.socket(fileno=0), [b"."], [each.fileno() for each in helper._channels.values()])
 signal.pause()
 """
-    with subprocess.Popen(
-        [sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    ) as command:
-        assert command.stdout is not None
-        with open(f"/proc/{command.pid}/fd/{int(command.stdout.readline())}", "wb"):
+    ours, theirs = socket.socketpair()
+    streams = {"stdin": theirs, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with ours, theirs, subprocess.Popen([sys.executable, "-c", script], **streams) as command:
+        theirs.close()
+        [channel] = socket.recv_fds(ours, 1, 1)[1]
+        with socket.socket(fileno=channel):
             command.kill()
             assert command.communicate(timeout=60) == (b"", b"")
 

@@ -484,7 +484,7 @@ def test_a_long_replay_holds_few_files(tmp_path: Path, monkeypatch: pytest.Monke
     it had too many open files."""
     monkeypatch.setattr(replay, "FLUSH_ROWS", 3)
     monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 4)
-    monkeypatch.setattr("neumann.env.helpers.useful_count", lambda _: 1)  # each has two pipes
+    monkeypatch.setattr("neumann.env.helpers.useful_count", lambda _: 1)  # each has a socket
     cluster = Cluster.fresh(DISK, str(tmp_path), 17)
     cluster.work(120)
     cluster.seal()
