@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
 import msgpack
 
-from neumann.env.worker import LENGTH_BYTES
+from neumann.env.helpers import Helpers
+from neumann.env.jobs import RealJobs
+from neumann.env.worker import LENGTH_BYTES, encode_job
+from neumann.store.jobs import VERIFY
 
 
 def test_it_ends_quietly_when_its_node_is_gone() -> None:
@@ -26,3 +30,22 @@ def test_it_ends_quietly_when_its_node_is_gone() -> None:
     with worker.stderr:
         assert worker.stderr.read() == b""
     assert worker.wait() == 0
+
+
+async def test_output_at_start_up_does_not_reach_the_channel(tmp_path, monkeypatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("print('agent started', flush=True)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    jobs, helpers = RealJobs(), Helpers(1)
+    try:
+        result = await asyncio.wait_for(jobs.run(VERIFY, {"tables": []}), 60)
+        helpers.submit(VERIFY, {"tables": []})
+        assert helpers.results() == [result]
+    finally:
+        helpers.close()
+        await jobs.close()
+
+
+def test_it_serves_release_0_3_0_through_the_standard_streams() -> None:
+    command = [sys.executable, "-c", "from neumann.env.worker import main; main()"]
+    done = subprocess.run(command, input=encode_job(VERIFY, {"tables": []}), capture_output=True, check=True)
+    assert msgpack.unpackb(done.stdout[LENGTH_BYTES:])[0] is None
