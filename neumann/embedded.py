@@ -70,7 +70,8 @@ class EmbeddedStore(Store):
         return self
 
     async def close(self) -> None:
-        """Stop the node. Every acknowledged write is on disk already."""
+        """Stop the node. Every acknowledged write is on disk already, unless the directory was deleted or
+        replaced: then this raises StorageFailed."""
         if self._node is not None:
             node = self._own_node()
             try:
@@ -78,6 +79,8 @@ class EmbeddedStore(Store):
             finally:
                 self._node = None
                 await end_all(node.stop, self._writes.close)
+            if node.host.directory.error is not None:
+                raise node.host.directory.error
 
     @property
     def node(self) -> Node:
@@ -97,11 +100,16 @@ class EmbeddedStore(Store):
             )
         return node
 
+    def _writing_node(self) -> Node:
+        node = self._own_node()
+        node.host.check_directory_if_overdue()
+        return node
+
     async def write(self, raw: bytes) -> int:
         """Commit one encoded command (format/command.py); returns its index."""
         if self._starting_watches:
             await self._await_watches()
-        return index_of(*await self._own_node().write(raw, self._timeout_s))
+        return index_of(*await self._writing_node().write(raw, self._timeout_s))
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         return await self._own_node().tables(stale)
@@ -122,7 +130,7 @@ class EmbeddedStore(Store):
         return await self._own_node().admin.run(name, **inputs)
 
     async def _commit(self, plain: command.Command) -> int:
-        node, raw = self._own_node(), command.encode(plain)
+        node, raw = self._writing_node(), command.encode(plain)
         replica = node.host.replica
         if replica is not None and replica.raft.role == "leader":
             try:
@@ -141,7 +149,7 @@ class EmbeddedStore(Store):
             self._writes.submit(replica, raw, response, is_alone)
 
     async def _commit_urgently(self, plain: command.Command) -> int:
-        node, raw = self._own_node(), command.encode(plain)
+        node, raw = self._writing_node(), command.encode(plain)
         if node.replica is None or not node.replica.leads:
             return index_of(*await node.write(raw))
         return index_of(*await node.replica.proposer.submit_first(raw))

@@ -200,6 +200,15 @@ class StorageFailed(NeumannError):
     code, exit_code, http_status = "storage_failed", 1, 500
 
 
+def directory_lost(data_dir: str, cause: str) -> StorageFailed:
+    """The error of a node whose data directory is gone. `detail` has `lost_directory`."""
+    return StorageFailed(
+        f"the node of {data_dir} has stopped: {cause}",
+        remedy="put the directory back or restore a backup, then start the node or open the store again",
+        detail={"lost_directory": data_dir},
+    )
+
+
 def all_error_classes() -> dict[str, type[NeumannError]]:
     """`code` -> class, to turn an error response back into its exception."""
     found: dict[str, type[NeumannError]] = {}

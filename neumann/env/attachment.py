@@ -24,14 +24,16 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
 
 from neumann.env import local
 from neumann.env.child import python_command
 from neumann.env.disk import RealDisk
 from neumann.env.lock import try_lock, try_lock_directory
-from neumann.errors import NeumannError, RefusedByState, Unavailable
+from neumann.errors import NeumannError, RefusedByState, Unavailable, directory_lost
 from neumann.format import rpc
+from neumann.format.names import Paths
 
 ATTACH, DETACH = "attach", "detach"
 STARTING, WAITING, READY, FAILED, STOPPED = "starting", "waiting", "ready", "failed", "stopped"
@@ -51,19 +53,45 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T", socket.socket, io.FileIO)
 
 
-class Claim(NamedTuple):
+@dataclass
+class _Directory:
+    """The data directory as it was when its node ran. A restart in any other would serve another store, most
+    likely an empty one. The node can't be relied on to report that, because it may have been killed."""
+
+    stat: os.stat_result | None = None
+    has_log: bool = False
+    error: NeumannError | None = None
+
+    def check(self, path: str) -> None:
+        """Raise if it is gone, which is final. A failed lookup raises OSError, and is not final."""
+        if self.error is None and self.stat is not None:
+            try:
+                if not os.path.samestat(self.stat, os.stat(path)):
+                    self.error = directory_lost(path, f"{path} was replaced")
+                elif self.has_log and not os.listdir(Paths(path).wal):
+                    self.error = directory_lost(path, "its log was deleted")
+            except (FileNotFoundError, NotADirectoryError) as error:
+                self.error = directory_lost(path, f"{error.filename} was deleted or moved")
+        if self.error is not None:
+            raise self.error
+
+
+@dataclass(frozen=True)
+class Claim:
     """What an application needs from the node process.
 
     If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
     never change, so old and new workers can't replace each other's process in a loop. `module` runs the node
     and reads `request` on standard input; without a module the application only attaches. `uploads`: the node
-    has to stop in order, because it uploads its last writes then."""
+    has to stop in order, because it uploads its last writes then. Forked children share the claim of their
+    parent's `open`, and so know its `directory`."""
 
     identity: str
     rank: tuple[int, int]
     module: str = ""
     request: bytes = b""
     uploads: bool = False
+    directory: _Directory = field(default_factory=_Directory)
 
 
 class Attachment:
@@ -122,11 +150,13 @@ class Attachment:
     # --- the thread ------------------------------------------------------------------------------
 
     def _supervise(self) -> None:
-        pause_s, crashes = _RETRY_S_MIN, 0
+        pause_s, crashes, directory = _RETRY_S_MIN, 0, self._claim.directory
         try:
             while not self._leaving.is_set():
                 try:
+                    directory.check(self._data_dir)
                     has_run = self._attach_once()
+                    directory.check(self._data_dir)
                     crashes = 0 if has_run else crashes + 1
                     if has_run:
                         pause_s = _RETRY_S_MIN
@@ -134,7 +164,7 @@ class Attachment:
                         raise self._crash()
                 except (NeumannError, OSError) as error:
                     self.failure = error if isinstance(error, NeumannError) else self._refusal(error)
-                    if not self._has_run or self._leaving.is_set():
+                    if not self._has_run or self._leaving.is_set() or directory.error is not None:
                         return
                     log.error(
                         "can't start the node process of %s, retrying: %s", self._data_dir, self.failure
@@ -152,6 +182,7 @@ class Attachment:
     def _attach_once(self) -> bool:
         """Attach, and listen until the connection ends. False if the node process died during its start."""
         self.state, self.problem = STARTING, None
+        directory = self._claim.directory
         try:
             messages = self._greet(may_replace=False) or self._start_or_replace()
             for kind, *fields in messages or ():
@@ -159,10 +190,15 @@ class Attachment:
                     logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
                 elif kind in (WAITING, READY):
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
+                    directory.stat = directory.stat or os.stat(self._data_dir)
+                    directory.has_log = kind == READY or (directory.has_log and self._has_log())
                     self.state, self.failure, self._has_run = kind, None, True
                     self._is_upload_due = self._claim.uploads
                 elif kind == FAILED:
                     error = rpc.error_from_wire(fields[0])
+                    if "lost_directory" in error.detail:
+                        directory.error = error
+                        raise error
                     if self._leaving.is_set() or (self.state == STARTING and self._is_own):
                         raise error
                     if self.state == STARTING:  # with another application's settings
@@ -175,6 +211,10 @@ class Attachment:
             return self.state != STARTING
         finally:
             self._disconnect()
+
+    def _has_log(self) -> bool:
+        """A waiting member may have set its state aside to rejoin."""
+        return RealDisk().exists(Paths(self._data_dir).wal)
 
     def _greet(self, *, may_replace: bool) -> Iterator[Any] | None:
         """The messages of the running node process. None if there is none, or it must be replaced."""
@@ -212,12 +252,15 @@ class Attachment:
         """Like `_greet`, but start a node process if needed. None if that process died at once."""
         if not self._claim.module:
             return self._wait_for_process()
-        RealDisk().make_dirs(self._data_dir)
-        os.makedirs(local.run_directory(self._data_dir), 0o700, exist_ok=True)
+        if not self._has_run:
+            RealDisk().make_dirs(self._data_dir)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(local.run_directory(self._data_dir), 0o700)
         start_lock = _open_private(lambda: self._open_file(local.START_LOCK))
         try:
             is_starter = has_spawned = False
             while not self._leaving.is_set():
+                self._claim.directory.check(self._data_dir)
                 is_starter = is_starter or try_lock(start_lock.fileno())
                 if (messages := self._greet(may_replace=is_starter)) or has_spawned:
                     return messages
@@ -234,6 +277,7 @@ class Attachment:
                 f"the node process of {self._data_dir} is stopping", remedy="open the store again"
             )
         while not self._leaving.wait(5 * _POLL_S):
+            self._claim.directory.check(self._data_dir)
             if messages := self._greet(may_replace=False):
                 return messages
         return None

@@ -2,6 +2,7 @@
 
 node.py        `Node`, which they call; any node accepts any request
 host.py        `Host`: waits, bootstraps, joins, runs, installs and rejoins
+directory.py   notices a data directory that was deleted or replaced
 startup.py     what a starting node does: a pure decision table
 explain.py     the report of --explain-start
 formation.py   how a node without a vote becomes a member

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -37,6 +38,7 @@ from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.node import rejoin
+from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
 from neumann.node.guard import TimelineGuard
 from neumann.node.startup import (
@@ -70,6 +72,8 @@ _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _INSTALL_AGAIN_S = 1.0
 _AUDIT_S = 60.0
 _WATCH_S = 1.0
+_DIRECTORY_S = 0.5
+_DIRECTORY_OVERDUE_NS = 1_500_000_000
 _UNLED_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
 _MAKE_ROOM = "free disk space; the node resumes automatically"
@@ -81,8 +85,9 @@ class Host:
 
     def __init__(self, config: Config, env: Env, *, bootstrap: bool) -> None:
         self.config = config
-        self.env = env
         self.paths = Paths(config.node.data_dir)
+        self.directory = DataDirectory(env.disk, self.paths)
+        self.env = env = replace(env, disk=self.directory.disk)
         self.metrics = Metrics()
         self.replica: Replica | None = None
         self.protector: Protector | None = None
@@ -92,7 +97,7 @@ class Host:
         self.io_thread = env.io_thread("node")
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._bootstrap = bootstrap
-        self._release_lock: Callable[[], None] | None = None
+        self._checked_ns = 0
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_installing = False
         self.guard = TimelineGuard(self.formation)
@@ -114,6 +119,7 @@ class Host:
         self.env.net.bind(self)
         try:
             await self.io_thread.run(self._lock_directory)
+            self.spawn(self._watch_directory())
             if not self.config.node.listen:
                 self.refuse_member_of_cluster()
             await self._begin()
@@ -130,10 +136,8 @@ class Host:
             )
 
     def _lock_directory(self) -> None:
-        disk = self.env.disk
         try:
-            disk.make_dirs(self.paths.root)
-            self._release_lock = disk.lock(self.paths.lock)
+            self.directory.lock()
             self.on_disk = self._finish_and_look()
         except PermissionError as error:
             raise RefusedByState(
@@ -326,6 +330,7 @@ class Host:
         self.replica = replica
         self.env.net.bind(replica.peers)
         try:
+            self.directory.watch_state(replica.wal)
             await replica.start()
         except (NeumannError, OSError) as error:
             await end_all(partial(self._close_replica, hand_over=False), failed=error)
@@ -367,6 +372,42 @@ class Host:
                 log.info("the size of aside/ will be measured later: %s", error)
             await asyncio.sleep(_AUDIT_S)
 
+    # --- is the directory still there? ------------------------------------------------------------
+
+    async def _watch_directory(self) -> None:
+        while self.directory.error is None:
+            await asyncio.sleep(_DIRECTORY_S)
+            await self._check_directory()
+
+    async def _check_directory(self) -> None:
+        replica, started_ns = self.replica, self.env.clock.monotonic_ns()
+        io_thread = replica.io_threads.wal if replica is not None else self.io_thread
+        await io_thread.run(partial(self.directory.check, None if replica is None else replica.wal))
+        self._checked(started_ns)
+
+    def check_directory_if_overdue(self) -> None:
+        """Call it before a write in an in-process store, whose application may have blocked the loop and so
+        the periodic check. Without other members, the log is never truncated."""
+        now_ns = self.env.clock.monotonic_ns()
+        if now_ns - self._checked_ns > _DIRECTORY_OVERDUE_NS:
+            self.directory.check(None if self.replica is None else self.replica.wal)
+            self._checked(now_ns)
+
+    def _checked(self, started_ns: int) -> None:
+        self._checked_ns = started_ns
+        if (error := self.directory.error) is not None:
+            if self.replica is not None:
+                self.replica.fail(error)
+            self.fail(error)
+
+    async def _check_directory_at_stop(self) -> None:
+        """A stop must not look clean if the last writes went into deleted files. The loss may also be
+        the cause of another failure."""
+        reported = self.failed.result() if self.failed.done() else None
+        await self._check_directory()
+        if self.directory.error is not None and self.directory.error is not reported:
+            raise self.directory.error
+
     # --- the end ----------------------------------------------------------------------------------
 
     async def stop(self) -> None:
@@ -379,18 +420,15 @@ class Host:
             task.cancel()
         await end_all(
             lambda: asyncio.wait(tasks) if tasks else None,
+            self._check_directory_at_stop,
             partial(self._close_replica, hand_over=True),
             lambda: self.protector.close() if self.protector is not None else None,
             self.formation.close,
             self.env.net.close,
             self.env.jobs.close,
             self.io_thread.close,
-            self._unlock,
+            self.directory.unlock,
         )
-
-    def _unlock(self) -> None:
-        if self._release_lock is not None:
-            self._release_lock()
 
     async def _close_replica(self, *, hand_over: bool) -> None:
         replica = self.replica
@@ -409,7 +447,7 @@ class Host:
         first: tuple[End, ...] = (replica.archiving.close,)
         if hand_over:
             first = (flush, *first, replica.hand_over)
-        await end_all(*first, forget, replica.stop)
+        await end_all(*first, forget, replica.stop, self.directory.forget_state)
 
     def fail(self, error: BaseException) -> None:
         """End this node with an error; `failed` gets it."""

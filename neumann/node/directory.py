@@ -1,0 +1,140 @@
+"""Notices that the data directory was deleted, emptied, renamed or replaced under its node.
+
+The log is written through an open file, which keeps working without a name. Such writes would be
+acknowledged, and no later start would find them. Everything else goes by path, and would reach the files of
+whatever is there now.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+from neumann.env import Disk
+from neumann.env.interfaces import Lock
+from neumann.errors import InUse, StorageFailed, directory_lost
+from neumann.format import names
+from neumann.format.names import Paths
+from neumann.wal import Log
+
+log = logging.getLogger(__name__)
+
+_CHANGES = frozenset({"link", "make_dir", "make_dirs", "remove_tree", "rename", "symlink", "unlink"})
+
+
+class DataDirectory:
+    """A node's hold on its directory. `disk` refuses to change anything in it once it is lost, and `error`
+    says why. That is final, even if the directory comes back."""
+
+    def __init__(self, disk: Disk, paths: Paths) -> None:
+        self.disk = cast(Disk, _GuardedDisk(disk, f"{paths.root}/", self._guard))
+        self.error: StorageFailed | None = None
+        self._disk = disk
+        self._paths = paths
+        self._lock: Lock | None = None
+        self._inodes: dict[str, int] = {}
+        self._segments: dict[str, int] = {}
+        self._has_warned = False
+
+    def lock(self) -> None:
+        """Create the directory if needed, and lock it. The lock keeps its inode from being used again."""
+        root = self._paths.root
+        self._disk.make_dirs(root)
+        self._lock = self._disk.lock(self._paths.lock)
+        self._inodes = {root: self._disk.stat(root).inode}
+
+    def unlock(self) -> None:
+        """Release the lock, if it is held."""
+        lock, self._lock, self._inodes = self._lock, None, {}
+        if lock is not None:
+            lock()
+
+    def watch_state(self, wal: Log) -> None:
+        """A replica was opened: its directories and its open segment must stay too."""
+        paths = self._paths
+        self._inodes = self._inodes | {path: self._disk.stat(path).inode for path in (paths.wal, paths.store)}
+        self._check_segment(wal)
+
+    def forget_state(self) -> None:
+        """The replica was closed: an install or a rejoin may move its directories."""
+        root = self._paths.root
+        self._inodes, self._segments = {p: inode for p, inode in self._inodes.items() if p == root}, {}
+
+    def check(self, wal: Log | None) -> None:
+        """Set `error` if the directory or the open segment is lost. The log must not be written concurrently,
+        because a truncation deletes segments."""
+        self._check_directories()
+        if wal is not None:
+            self._check_segment(wal)
+        if self._lock is not None and self.error is None:
+            try:
+                self._lock.renew()
+            except InUse as error:
+                self.error = directory_lost(self._paths.root, f"its lock file was deleted: {error.message}")
+            except OSError as error:
+                self._warn(error)
+
+    def _guard(self, path: str) -> None:
+        self._segments.pop(path, None)  # after a truncation, the node itself may create a segment again
+        self._check_directories()
+        if self.error is not None:
+            raise self.error.with_traceback(None)
+
+    def _check_directories(self) -> None:
+        for path, inode in self._inodes.items():
+            self._look_up(path, inode)
+
+    def _check_segment(self, wal: Log) -> None:
+        first_index = wal.synced.segment_first
+        if not wal.has_dropped(first_index):
+            path = f"{self._paths.wal}/{names.segment_name(wal.timeline, first_index)}"
+            if (inode := self._look_up(path, self._segments.get(path))) is not None:
+                self._segments = {path: inode}
+
+    def _look_up(self, path: str, expected: int | None) -> int | None:
+        """The inode of this path. None if it is missing or the lookup failed, which is not a deletion."""
+        if self.error is not None:
+            return None
+        try:
+            inode = self._disk.stat(path).inode
+        except (FileNotFoundError, NotADirectoryError):
+            self.error = directory_lost(self._paths.root, f"{path} was deleted or moved")
+            return None
+        except OSError as error:
+            self._warn(error)
+            return None
+        if expected not in (None, inode):
+            self.error = directory_lost(self._paths.root, f"{path} was replaced")
+        return inode
+
+    def _warn(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("can't check that %s is still in place: %s", self._paths.root, error)
+
+
+class _GuardedDisk:
+    """A proxy that calls `guard` before it changes a name below `prefix`. Open files are not affected."""
+
+    def __init__(self, disk: Disk, prefix: str, guard: Callable[[str], None]) -> None:
+        self._disk = disk
+        self._prefix = prefix
+        self._guard = guard
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # some callers ask whether the disk is the real one
+        return type(self._disk)
+
+    def __getattr__(self, name: str) -> Any:
+        call = getattr(self._disk, name)
+        return partial(self._change, call) if name in _CHANGES else call
+
+    def open(self, path: str, **mode: bool) -> Any:
+        return self._change(self._disk.open, path, **mode) if mode else self._disk.open(path)
+
+    def _change(self, call: Callable[..., Any], *paths: str, **mode: bool) -> Any:
+        if paths[-1].startswith(self._prefix):  # the name that changes
+            self._guard(paths[-1])
+        return call(*paths, **mode)

@@ -1,0 +1,74 @@
+"""The applications of a shared store do not restart it after its directory is gone."""
+
+import os
+import signal
+
+import pytest
+
+import neumann.sync
+from neumann.errors import StorageFailed, Unavailable
+from tests.embedded.apps import App, node_pid, until
+from tests.node.test_lost_directory import LOSSES, files_in
+
+
+def refuses(db):
+    try:
+        db.get("t", "k")
+    except Unavailable:
+        return True
+    return False
+
+
+@pytest.mark.parametrize(
+    ("loss", "number"),
+    [
+        ("deleted", signal.SIGCONT),
+        ("replaced", signal.SIGCONT),
+        ("segment replaced", signal.SIGCONT),
+        ("emptied", signal.SIGKILL),
+    ],
+)
+def test_the_store_is_not_started_again(tmp_path, loss, number):
+    data = tmp_path / "data"
+    db = neumann.sync.open(data, shared=True, timeout_s=1)
+    db.put("t", "k", 1)
+    os.kill(pid := node_pid(data), signal.SIGSTOP)
+    (data / ".run/rpc").unlink()  # sockets can't be copied
+    (data / ".run/control").unlink()
+    (data / ".run/http").unlink(missing_ok=True)
+    LOSSES[loss](data)
+    left = files_in(data).keys()
+    os.kill(pid, number)
+    until(lambda: refuses(db), "calls fail")
+    with pytest.raises(StorageFailed) as raised:
+        db.close()
+    assert raised.value.detail == {"lost_directory": str(data)}
+    assert {path for path in files_in(data) if path.name != "http"} == left
+
+
+def test_a_worker_that_is_forked_later_does_not_start_it_either(tmp_path):
+    before = """
+import os, shutil
+def in_child():
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    try:
+        db.put("t", "k", 1)
+    except NeumannError:
+        os._exit(3)
+    os._exit(0)
+"""
+    with App(tmp_path / "data", before=before, shared=True, timeout_s=1).opened() as app:
+        app("shutil.rmtree(sys.argv[1])")
+        assert app("in_child()") == 3
+    assert not (tmp_path / "data").exists()
+
+
+def test_deleted_lock_files_do_not_disturb_a_replacement(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True) as db:
+        db.put("t", "k", 1)
+        for name in ("lock", ".run/node.lock", ".run/start.lock"):
+            (tmp_path / name).unlink()
+        with neumann.sync.open(tmp_path, shared=True, retain_entries=50_000) as newer:
+            newer.put("t", "other", 2)
+            assert db.count("t") == 2

@@ -1,0 +1,163 @@
+"""A node stops when its data directory or its open segment is gone, and leaves that path alone."""
+
+import asyncio
+import errno
+import fcntl
+import os
+import shutil
+import time
+
+import pytest
+
+import neumann
+from neumann.env.disk import RealDisk
+from neumann.env.lock import lock_holder
+from neumann.errors import InUse, StorageFailed, Unavailable
+from neumann.node import host
+from neumann.node.node import Node
+from neumann.runtime import real_env
+from tests.node.nodes import config_of, keys_of, leads, one_node, put, until
+
+
+def empty(data):
+    for path in data.glob("[!.]*"):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def replace_with_copy(path):
+    old = path.rename(path.with_name("old"))
+    shutil.copytree(old, path) if old.is_dir() else shutil.copy(old, path)
+
+
+LOSSES = {
+    "deleted": shutil.rmtree,
+    "renamed": lambda data: data.rename(data.with_name("old")),
+    "replaced": replace_with_copy,
+    "emptied": empty,
+    "raft deleted": lambda data: shutil.rmtree(data / "raft"),
+    "store deleted": lambda data: shutil.rmtree(data / "store"),
+    "segment deleted": lambda data: max(data.glob("raft/wal/*.wal")).unlink(),
+    "segment replaced": lambda data: replace_with_copy(max(data.glob("raft/wal/*.wal"))),
+}
+
+
+def files_in(data):
+    return {path: path.is_file() and path.read_bytes() for path in (data, *data.rglob("*")) if path.exists()}
+
+
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(host, "_DIRECTORY_S", 0.01)
+
+
+async def idle_node(tmp_path):
+    node = await Node.start(config_of(tmp_path), real_env(), bootstrap=True)
+    await until(lambda: leads(node), "it leads")
+    await node.write(put("before"))
+    await node.replica.io_threads.io.run(lambda: None)
+    return node
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+async def test_the_node_stops(tmp_path, loss):
+    node, data = await idle_node(tmp_path), tmp_path / "n1"
+    LOSSES[loss](data)
+    left = files_in(data).keys()
+    await until(node.failed.done, "the node has failed")
+    assert node.failed.result().detail == {"lost_directory": str(data)}
+    with pytest.raises(Unavailable):
+        await node.write(put("after"))
+    await node.stop()
+    assert files_in(data).keys() == left
+
+
+@pytest.mark.parametrize("step", ["snapshot", "stop"])
+async def test_a_replacement_is_not_touched_before_the_next_check(tmp_path, monkeypatch, step):
+    monkeypatch.setattr(host, "_DIRECTORY_S", 3600)
+    node, data = await idle_node(tmp_path), tmp_path / "n1"
+    replace_with_copy(data)
+    copy = files_in(data)
+    if step == "snapshot":
+        with pytest.raises(neumann.NeumannError):
+            await node.snapshot()
+        await node.stop()
+    else:
+        with pytest.raises(StorageFailed):
+            await node.stop()
+    assert files_in(data) == copy
+
+
+async def test_an_application_that_blocks_the_loop_gets_no_acknowledgement(tmp_path):
+    db = await neumann.open(tmp_path / "data")
+    for number in range(50):  # writes become inline
+        await db.put("t", "k", number)
+    shutil.rmtree(tmp_path / "data")
+    time.sleep(1.6)
+    with pytest.raises(Unavailable):
+        await db.put("t", "after", 1)
+    with pytest.raises(StorageFailed):
+        await db.close()
+    assert not (tmp_path / "data").exists()
+
+
+class FailingLookups(RealDisk):
+    failures = 0
+
+    def stat(self, path):
+        if self.failures > 0:
+            self.failures -= 1
+            raise OSError(errno.EIO, "Input/output error", path)
+        return super().stat(path)
+
+
+async def test_failed_lookups_and_deleted_snapshots_are_harmless(tmp_path):
+    env = real_env()
+    env.disk = disk = FailingLookups()
+    async with one_node(config_of(tmp_path), env) as node:
+        await node.write(put("a"))
+        await node.snapshot()
+        (tmp_path / "n1/aside").mkdir(exist_ok=True)
+        for name in ("raft/snapshots", "aside"):
+            shutil.rmtree(tmp_path / "n1" / name)
+        disk.failures = 12
+        await until(lambda: disk.failures <= 0, "several checks have failed")
+        await node.write(put("b"))
+        assert await keys_of(node) == ["a", "b"]
+
+
+def lock_as_earlier_releases(path):
+    file = path.open("a")
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        raise
+    return file
+
+
+def test_a_deleted_lock_file_admits_no_second_holder(tmp_path):
+    path = tmp_path / "lock"
+    release = RealDisk().lock(str(path))
+    with pytest.raises(BlockingIOError):
+        lock_as_earlier_releases(path)
+    path.unlink()
+    with pytest.raises(InUse):
+        RealDisk().lock(str(path))
+    assert not path.exists() and lock_holder(str(path)) == os.getpid()
+    release()
+    with lock_as_earlier_releases(path), pytest.raises(InUse):
+        RealDisk().lock(str(path))
+    RealDisk().lock(str(path))()
+
+
+async def test_a_node_locks_a_new_file_for_earlier_releases_or_stops(tmp_path):
+    node, path = await idle_node(tmp_path), tmp_path / "n1/lock"
+    path.unlink()
+    await until(lambda: path.exists() and path.read_text() == f"{os.getpid()}\n", "the file is back")
+    with pytest.raises(BlockingIOError):
+        lock_as_earlier_releases(path)
+    await node.write(put("after"))
+    with lock_as_earlier_releases(tmp_path / "taken"):
+        (tmp_path / "taken").rename(path)
+        assert isinstance(await asyncio.wait_for(node.failed, 20), StorageFailed)
+        await node.stop()
