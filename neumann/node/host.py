@@ -37,7 +37,7 @@ from neumann.format.history import History
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
-from neumann.node import rejoin
+from neumann.node import rejoin, status
 from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
 from neumann.node.guard import TimelineGuard
@@ -72,6 +72,7 @@ _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _INSTALL_AGAIN_S = 1.0
 _AUDIT_S = 60.0
 _WATCH_S = 1.0
+_POLL_TIMEOUT_S = 2.0
 _DIRECTORY_S = 0.5
 _DIRECTORY_OVERDUE_NS = 1_500_000_000
 _UNLED_S = 2.0  # most elections are over by then
@@ -336,6 +337,7 @@ class Host:
             await end_all(partial(self._close_replica, hand_over=False), failed=error)
         self.spawn(self._audit(replica))
         self.spawn(self._watch(replica))
+        self.spawn(self._collect_problems(replica))
         return False
 
     def _check_state(self, *, is_led: bool) -> None:
@@ -499,7 +501,8 @@ class Host:
     def who(self) -> dict[str, Any]:
         """What this node says of itself to a peer that asks."""
         serves, is_ending = self.serving()[0], self.guard.is_ending
-        return self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
+        report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
+        return report | {"problems": status.own_problems(self.replica) if self.replica is not None else []}
 
     def not_serving(self) -> NeumannError:
         """The error for a request that this node can't serve now."""
@@ -563,6 +566,22 @@ class Host:
         await asyncio.sleep(_WATCH_S)
         while self.replica is replica:
             await asyncio.gather(asyncio.sleep(_WATCH_S), self._ask_around(replica))
+
+    async def _collect_problems(self, replica: Replica) -> None:
+        """A leader polls the members for its verdict, because Raft's replies have a fixed format. Releases up
+        to 0.3.0 report nothing."""
+
+        async def poll(node_id: str) -> None:
+            try:
+                report = await self.env.net.call(replica.address_of(node_id), "who", [], _POLL_TIMEOUT_S)
+                problems = [(str(cause), str(remedy)) for cause, remedy in dict(report).get("problems", ())]
+                replica.peers.problems[node_id] = problems
+            except (NeumannError, TypeError, ValueError) as error:
+                log.debug("the last report of %s stays in effect: %s", node_id, error)
+
+        while self.replica is replica:
+            others = status.heard_lately(replica) - {replica.identity.node_id} if replica.leads else ()
+            await asyncio.gather(asyncio.sleep(_WATCH_S), *map(poll, sorted(others)))
 
     async def _ask_around(self, replica: Replica) -> None:
         """A leader asks whether another timeline is served. A replica without a leader asks whether

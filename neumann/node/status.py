@@ -18,6 +18,7 @@ from neumann.format.manifest import Manifest
 from neumann.format.status import Problem, ProtectionStatus, Verdict
 from neumann.format.times import time_text
 from neumann.raft.quorum import majority
+from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.replica.replica import Replica
 from neumann.upkeep.metrics import Metrics
 
@@ -32,6 +33,8 @@ _REPAIR = (
     "neumann-admin verify-checksums --admin URL starts one"
 )
 _FRESH_TIMEOUTS = 3
+_STALLED_FLUSH_S, _HELD_WRITES_S = 20.0, 5.0
+"""A flush is stalled after the first time, or after the second if writes already wait for it."""
 _FAILURES_MAX = 3
 _LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
 _CONFLICT_NS = 60_000_000_000
@@ -161,9 +164,9 @@ def verdict(
         )
         if nodes
     ]
-    if corrupt := replica.repair.corrupt_in_use():
-        more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
-        problems.append((f"unrepaired corruption on {replica.identity.node_id}: {corrupt[0]}{more}", _REPAIR))
+    problems += own_problems(replica)
+    for member in replica.raft.configuration.members:
+        problems += replica.peers.problems.get(member.node_id, ())
     if len(voters) < wanted:
         remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
         problems.append((f"{len(voters)} of {wanted} voters", remedy))
@@ -178,6 +181,19 @@ def verdict(
     if not problems:
         return Assessment("SAFE", redundancy)
     return Assessment("DEGRADED", "; ".join([*(cause for cause, _ in problems), redundancy]), problems[0][1])
+
+
+def own_problems(replica: Replica) -> list[tuple[str, str]]:
+    """(cause, remedy) of what is wrong with this member's files. Followers report them to the leader."""
+    own, problems = replica.identity.node_id, []
+    if corrupt := replica.repair.corrupt_in_use():
+        more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+        problems.append((f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
+    holds_writes = replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS
+    if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
+        remedy = f"check the disk, the CPU load and the helper processes of {own}, or restart it"
+        problems.append((f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
+    return problems
 
 
 def heard_lately(replica: Replica) -> set[str]:

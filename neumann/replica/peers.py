@@ -42,11 +42,13 @@ class Peers:
     """One replica's connections to the other members, and what they reported last.
 
     `successors`: node id -> the last report of a storage that may replace the one in the configuration.
+    `problems`: node id -> (cause, remedy) of what is wrong with that member's files; only the leader asks.
     """
 
     def __init__(self, context: Context, repair: Repair) -> None:
         self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
         self.successors: dict[str, PeerState] = {}
+        self.problems: dict[str, list[tuple[str, str]]] = {}
         self._context = context
         self._repair = repair
         self._identity = context.identity
@@ -214,6 +216,7 @@ class Peers:
     def became_leader(self) -> None:
         """This node leads now: measure the silence of the others from here."""
         self.successors.clear()
+        self.problems.clear()
         self._leads_since_ns = self._clock.monotonic_ns()
 
     @property

@@ -80,6 +80,7 @@ class Snapshots:
         self._reported: dict[int, bytes] = {}
         self.pending: deque[_PendingSnapshot] = deque()
         self._started: dict[int, int] = {}
+        self._finished_ns = 0
         self._to_publish: deque[tuple[Manifest, bytes, Publish]] = deque()
         self._retry: asyncio.TimerHandle | None = None
         self._renewal: asyncio.TimerHandle | None = None
@@ -95,6 +96,13 @@ class Snapshots:
     def in_progress(self) -> bool:
         """Whether the snapshot of some marker is not finished yet."""
         return bool(self._started)
+
+    @property
+    def stalled_s(self) -> float:
+        """How long a snapshot has been due without any being finished."""
+        if not self._started:
+            return 0.0
+        return (self._clock.monotonic_ns() - max(self._finished_ns, min(self._started.values()))) / 1e9
 
     @property
     def is_busy(self) -> bool:
@@ -257,9 +265,9 @@ class Snapshots:
     def _finish(self, manifest: Manifest, digest: bytes) -> None:
         index = manifest.point.index
         self.newest = (index, digest)
-        started = self._started.pop(index, None)
+        started, self._finished_ns = self._started.pop(index, None), self._clock.monotonic_ns()
         if started is not None:
-            self._metrics.snapshot_seconds.observe_ns(self._clock.monotonic_ns() - started)
+            self._metrics.snapshot_seconds.observe_ns(self._finished_ns - started)
         self._metrics.snapshot_last_success_ns = self._clock.wall_ns()
         self.finished_manifest = manifest
         self._context.snapshot_done(manifest)

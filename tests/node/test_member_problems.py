@@ -1,0 +1,52 @@
+"""The verdict covers the files of every member, not only the leader's."""
+
+import asyncio
+
+from neumann.node import status
+from tests.node.nodes import cluster, leads, until, write_rows
+from tests.node.test_repair import flip, scrubbed, tables
+
+
+def leader_of(running):
+    return next((one.node for one in running if leads(one.node)), None)
+
+
+async def until_verdict(running, verdict, reason=""):
+    def holds():
+        leader = leader_of(running)
+        now = status.verdict(leader.replica, None) if leader else None
+        return now is not None and now.verdict == verdict and reason in now.reason
+
+    await until(holds, f"the verdict is {verdict} {reason}")
+
+
+async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path, monkeypatch):
+    monkeypatch.setattr(status, "_STALLED_FLUSH_S", 0.1)
+    async with cluster(tmp_path) as running:
+        leader = leader_of(running)
+        follower = next(one.node for one in running if one.node is not leader)
+        name, released, run = follower.config.node.id, asyncio.Event(), follower.env.jobs.run
+
+        async def run_late(*job, **options):
+            await released.wait()
+            return await run(*job, **options)
+
+        monkeypatch.setattr(follower.env.jobs, "run", run_late)
+        await write_rows(leader, range(50), {"text": "x" * 50})
+        await leader.snapshot()
+        await until_verdict(running, "DEGRADED", f"flush on {name}")
+        released.set()
+        await until(
+            lambda: not any(one.node.replica.snapshots.is_busy for one in running), "all have flushed"
+        )
+        await until_verdict(running, "SAFE")
+
+        paths = [path for one in running for path in tables(tmp_path, one.node.config.node.id)]
+        for path in paths:
+            flip(path, 100)
+        assert (await scrubbed(follower))["unrepaired"]
+        await until_verdict(running, "DEGRADED", str(tables(tmp_path, name)[0]))
+        for path in paths:
+            flip(path, 100)
+        await scrubbed(follower)
+        await until_verdict(running, "SAFE")
