@@ -71,4 +71,4 @@ def test_deleted_lock_files_do_not_disturb_a_replacement(tmp_path):
             (tmp_path / name).unlink()
         with neumann.sync.open(tmp_path, shared=True, retain_entries=50_000) as newer:
             newer.put("t", "other", 2)
-            assert db.count("t") == 2
+            assert db.get("t", "other").value == 2
