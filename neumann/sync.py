@@ -104,6 +104,7 @@ class Store(LocksAndWatches):
     snapshot = _blocking(neumann.Store.snapshot)
     backup = _blocking(neumann.Store.backup)
     restore_point = _blocking(neumann.Store.restore_point)
+    wait_protected = _blocking(neumann.Store.wait_protected)
     status = _blocking(neumann.Store.status)
     index = _blocking(neumann.Store.index)
 

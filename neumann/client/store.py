@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import abstractmethod
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any
 
-from neumann.client.arguments import text
+from neumann.client.arguments import seconds, text
 from neumann.client.locks import Held, hold
 from neumann.client.watch import Watchable
+from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
 
 if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
     from neumann.env.owner import PathLike
     from neumann.progress import Progress
+
+_RETRY_S = 0.05
 
 
 class Store(Watchable):
@@ -52,6 +56,40 @@ class Store(Watchable):
 
         key_file = self._key_file if encryption_key_file is None else encryption_key_file
         return await back_up(self._operation, repository, text("name", name), key_file, progress)
+
+    async def wait_protected(self, timeout_s: float = 60.0) -> None:
+        """Wait until every write that was acknowledged before this call, to any client, is in the repository
+        of `protect`, or has been archived by `archive_command`.
+
+        Raises Unavailable with the cause after `timeout_s`; the upload continues. Raises RefusedByState if
+        nothing protects the store, or if its node is older than release 0.4.0."""
+        inputs: dict[str, object] = {}
+        problem = "the leader has not confirmed the upload"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds("timeout_s", timeout_s)):
+                while True:
+                    try:
+                        reply = await self._operation("wait_protected", inputs)
+                    except (Unavailable, OutcomeUnknown) as error:
+                        if not inputs and isinstance(error, Unavailable):
+                            raise  # as any call does, for example on a closed store
+                        problem = error.message
+                        await asyncio.sleep(_RETRY_S)
+                        continue
+                    except (BadInput, Forbidden) as error:
+                        if isinstance(error, Forbidden) and "wait_protected" in error.message:
+                            raise  # a node names only the methods that it knows
+                        raise RefusedByState(
+                            f"the node is too old for wait_protected: {error.message}",
+                            remedy="upgrade every node to release 0.4.0 or later",
+                        ) from error
+                    if not reply["problem"]:
+                        return
+                    inputs, problem = {"index": reply["index"]}, reply["problem"]
+        raise Unavailable(
+            f"the writes are not known to be in the repository after {timeout_s:g} s: {problem}",
+            remedy="the upload continues: wait again, or see the problems in status()",
+        )
 
     @abstractmethod
     async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:

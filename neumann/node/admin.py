@@ -437,6 +437,12 @@ async def post_archive_check(replica: Replica, inputs: Inputs) -> Result:
     return await operations.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
 
 
+@leader_operation("wait_protected", "read", "", Integer("index", default=0))
+async def wait_protected(replica: Replica, inputs: Inputs) -> Result:
+    """One step of Store.wait_protected."""
+    return await operations.wait_protected(replica, inputs["index"])
+
+
 @leader_operation("archive_stop", "operate", "POST /admin/archive/stop", Text("reason"), _TIMEOUT)
 async def post_archive_stop(replica: Replica, inputs: Inputs) -> Result:
     """Stop archiving; the log records the reason."""

@@ -37,6 +37,7 @@ from neumann.replica.replica import Replica
 
 POLL_S = 0.01
 _ASK_TIMEOUT_S = 2.0
+_PROTECTED_WAIT_S = 0.5
 _SECOND_NS = 1_000_000_000
 
 
@@ -242,6 +243,47 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict
         await asyncio.sleep(POLL_S)
     is_there = state.archiving.through >= index > replica.archiving.archiver.given_up_through
     return {**point, "archived": state.archiving.on and is_there}
+
+
+async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
+    """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
+
+    While `problem` is not empty, the caller repeats this with the returned `index`, on any leader."""
+    check_leads(replica)
+    if not replica.config.archives:
+        raise RefusedByState(
+            f"nothing protects this store: {replica.identity.node_id} leads it, and has no repository",
+            remedy="pass protect to neumann.open, or set [backup] protect on every node",
+        )
+    if replica.archiving.archiver.is_held:
+        raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
+    if not index:
+        index = await replica.reader.read_index()
+        if replica.config.wal.archive_command:
+            check_leads(replica)
+            replica.duties.propose_marker(seal=True)
+            replica.pump()
+        elif replica.protector is not None:
+            await replica.protector.refresh()
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + _PROTECTED_WAIT_S
+    while (problem := _unprotected(replica, index)) and loop.time() < deadline_s:
+        await asyncio.sleep(POLL_S)
+        check_leads(replica)
+    return {"index": index, "problem": problem}
+
+
+def _unprotected(replica: Replica, index: int) -> str:
+    """Why a restore would not reach this index, or ""."""
+    pending, archiver = f"the upload of index {index} has not finished", replica.archiving.archiver
+    if replica.config.wal.archive_command:
+        if archiver.given_up_through >= index:
+            raise ArchiveGap(f"entry {index} is not in the archive: the leader has skipped it")
+        return "" if replica.state.archiving.through >= index else archiver.status.last_error or pending
+    report = replica.protector.status() if replica.protector is not None else None
+    if report is not None and report.window is not None and report.window.last_index >= index:
+        return ""
+    return report.problems[0].cause if report is not None and report.problems else pending
 
 
 async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:

@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 import pytest
 
+import neumann.sync
+from neumann.errors import RefusedByState
 from neumann.format.limits import FEATURE_LEVEL
 from tests.procedures.cluster import Cluster, Member, must
 from tests.procedures.disks import compare_disks
@@ -135,6 +137,8 @@ def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
         writer.start()
     last = cluster.leader()
     assert version_of(last) == old.version
+    with neumann.sync.connect(last.address) as db, pytest.raises(RefusedByState):
+        db.wait_protected()  # an earlier release does not know it, and nothing protects this cluster
     first, second = (member for member in cluster.members if member is not last)
     restart(cluster, first, new)
     run_side_by_side(cluster, first, old.level)  # an old node leads

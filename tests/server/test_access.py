@@ -147,7 +147,7 @@ METHOD_ROLES = by_name(
         "anybody": "hello",
         "metrics": """status, op.status, admin.status, op.members, admin.members, op.cluster_info,
             op.scrub_status, op.snapshot_list, op.restore_points, op.archive_status""",
-        "read": "get, scan, query, tables, watch, op.stats",
+        "read": "get, scan, query, tables, watch, op.stats, op.wait_protected, admin.wait_protected",
         "write": "write",
         "backup": """log.describe, log.read, snapshot, op.snapshot, admin.snapshot, op.snapshot_info,
             op.snapshot_content, op.snapshot_read, op.pause, admin.pause, op.resume, admin.resume,

@@ -1,0 +1,58 @@
+"""`wait_protected` on every kind of store."""
+
+import asyncio
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput, RefusedByState, Unavailable
+from tests.embedded.apps import cluster_settings
+from tests.embedded.test_last_upload import Outage, is_uploaded
+
+
+def test_a_store_that_nothing_protects_refuses(tmp_path):
+    with neumann.sync.open(tmp_path / "data") as db:
+        with pytest.raises(BadInput):
+            db.wait_protected(timeout_s=-1)
+        with pytest.raises(RefusedByState):
+            db.wait_protected()
+
+
+def test_an_in_process_store_waits_for_its_archive_command(tmp_path):
+    archive = tmp_path / "repo/wal"
+    with neumann.sync.open(tmp_path / "data", archive_command=f"cp %p {archive}/%f") as db:
+        db.put("t", "k", 1)
+        with pytest.raises(Unavailable):
+            db.wait_protected(timeout_s=0.2)
+        archive.mkdir(parents=True)
+        db.wait_protected()
+        assert is_uploaded(tmp_path / "repo", "k")
+
+
+def test_a_shared_store_raises_during_an_outage_and_returns_after_it(tmp_path):
+    repository = tmp_path / "repo"
+    with neumann.sync.open(tmp_path / "data", protect=repository) as db:
+        db.put("t", "before", 1)
+        db.wait_protected()
+        assert is_uploaded(repository, "before")
+        outage = Outage(repository)
+        db.put("t", "during", 1)
+        with pytest.raises(Unavailable):
+            db.wait_protected(timeout_s=1)
+        outage.end()
+        db.wait_protected()
+        assert is_uploaded(repository, "during")
+
+
+async def test_the_leader_a_follower_and_a_client_wait_for_the_writes_of_others(tmp_path):
+    settings, repository = cluster_settings("a", "b"), tmp_path / "repo"
+    async with (
+        neumann.open(tmp_path / "a", **settings["a"], protect=repository, wait_s=0) as a,
+        neumann.open(tmp_path / "b", **settings["b"], protect=repository) as b,
+        neumann.connect(settings["b"]["listen"]) as client,
+    ):
+        for key, db in {"a": a, "b": b, "client": client}.items():
+            await a.put("t", key, 1)
+            await db.wait_protected()
+            assert await asyncio.to_thread(is_uploaded, repository, key)
