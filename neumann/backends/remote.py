@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
 
 from neumann.env.interfaces import ReadableFile
+from neumann.errors import Unavailable
 
 _AHEAD_BYTES = 4 * 1024 * 1024
 
@@ -14,6 +15,10 @@ class Ranges(Protocol):
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         """Up to `length` bytes; fewer only at the end."""
+        ...
+
+    def stat(self, key: str, /) -> tuple[int, *tuple[Any, ...]]:
+        """A description of the object that begins with its size."""
         ...
 
 
@@ -27,7 +32,11 @@ class RemoteFile:
 
     def pread(self, length: int, offset: int) -> bytes:
         length = min(length, self._size - offset)
-        return self._storage.read_range(self._key, offset, length) if length > 0 else b""
+        data = self._storage.read_range(self._key, offset, length) if length > 0 else b""
+        # A part that is cut short on the way would look like the end of the log.
+        if len(data) < length and self._storage.stat(self._key)[0] > offset + len(data):
+            raise Unavailable(f"{self._key}: received {len(data)} of {length} bytes", remedy="try again")
+        return data
 
     def size(self) -> int:
         return self._size

@@ -8,6 +8,9 @@ AWS_REGION is read too. GetObject, PutObject, DeleteObject and ListBucket are th
 
 `create` and `replace` use conditional puts. If a store has none (501), they check first and warn once: two
 concurrent writers could then overwrite each other.
+
+A proxy may reply in place of the store. So a 404 without NoSuchKey means absent only if a listing confirms
+it, and a success counts only if it has the form of the store's.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from typing import Any
 from neumann.backends.base import (
     DIRECTORY,
     Backend,
+    ConcurrentWriter,
     Entry,
     Stored,
     concurrent_writer,
@@ -44,8 +48,9 @@ _TRIES = 4
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
 _CONNECTIONS_MAX = 32
 _DELETES_MAX = 1000
-_NOT_FOUND = frozenset({"404", "NoSuchKey", "NotFound"})
-_CONFLICT = frozenset({"412", "PreconditionFailed", "409", "ConditionalRequestConflict"})
+_ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
+_CHANGED = frozenset({"412", "PreconditionFailed"})
+_CONFLICT = frozenset({"409", "ConditionalRequestConflict"})
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
 _DENIED = frozenset({"403", "AccessDenied"})
 _COLD_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
@@ -66,6 +71,14 @@ _log = logging.getLogger("neumann.s3")
 
 class _Unsupported(Unavailable):
     """The store does not implement this request."""
+
+
+class _BareNotFound(Unavailable):
+    """A 404 without NoSuchKey. That is every 404 to a HEAD, which has no body."""
+
+
+class _ForeignReply(Unavailable):
+    """A success that may not come from the store."""
 
 
 class _Client:
@@ -131,16 +144,18 @@ class S3Backend(Backend):
             self.probe()
             return DIRECTORY
         try:
+            head = self._request("head_object", key, Key=self._key(key))
+        except (_BareNotFound, AccessDenied) as error:
+            try:
+                first = self._first_key(key, self._key(key))
+            except AccessDenied:  # a policy for PREFIX/* does not cover PREFIX
+                if not (first := self._first_key(key, self._prefix(key))):
+                    raise
+            if first != self._key(key):
+                if first.startswith(self._prefix(key)) or (first and self._first_key(key, self._prefix(key))):
+                    return DIRECTORY
+                raise missing(self.path(key)) from error
             head = self._ask("head_object", key)
-        except (FileNotFoundError, AccessDenied) as error:  # a policy for PREFIX/* does not cover PREFIX
-            page = self._page(key, MaxKeys=1)
-            if page.get("Contents") or page.get("CommonPrefixes") or page.get("IsTruncated"):
-                return DIRECTORY
-            if isinstance(error, AccessDenied):
-                first = self._request("list_objects_v2", key, Prefix=self._key(key), MaxKeys=1)
-                if all(one["Key"] != self._key(key) for one in first.get("Contents", ())):
-                    raise missing(self.path(key)) from error
-            raise
         is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
         is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")
         return Entry(head["ContentLength"], "file", is_cold, head.get("ETag", ""))
@@ -153,7 +168,7 @@ class S3Backend(Backend):
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         try:
-            return self._get(key, Range=f"bytes={offset}-{offset + length - 1}").data if length else b""
+            return self._get(key, range(offset, offset + length)).data if length else b""
         except EOFError:
             return b""
 
@@ -169,13 +184,30 @@ class S3Backend(Backend):
     def _page(self, key: str, **options: object) -> dict[str, Any]:
         return self._request("list_objects_v2", key, Prefix=self._prefix(key), Delimiter="/", **options)
 
-    def _get(self, key: str, **options: str) -> Stored:
+    def _first_key(self, key: str, prefix: str) -> str:
+        """The first key of the bucket with this prefix, or "". Delete markers can leave a page empty."""
+        more: dict[str, str] = {}
+        while True:
+            page = self._request("list_objects_v2", key, Prefix=prefix, MaxKeys=1, **more)
+            keys = [one["Key"] for one in page.get("Contents", ())]
+            keys += [one["Prefix"] for one in page.get("CommonPrefixes", ())]
+            if keys or not page.get("IsTruncated"):
+                return min(keys, default="")
+            more = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def _get(self, key: str, span: range | None = None) -> Stored:
         """botocore retries a request, but not if the connection ends within the response body."""
         errors = self._client.get()[0]
+        options = {"Range": f"bytes={span[0]}-{span[-1]}"} if span else {}
         for tries_left in reversed(range(_TRIES)):
             found = self._ask("get_object", key, **options)
             try:
-                return Stored(found["Body"].read(), found.get("ETag", ""))
+                data, size = found["Body"].read(), found.get("ContentRange", "").partition("/")[2]
+                if span and size.isdigit() and len(data) != min(span.stop, int(size)) - span.start:
+                    raise errors.IncompleteReadError(actual_bytes=len(data), expected_bytes=len(span))
+                if span and not size and found["ResponseMetadata"]["HTTPStatusCode"] == 200:
+                    data = data[span.start : span.stop]  # HTTP allows a proxy to ignore the range
+                return Stored(data, found.get("ETag", ""))
             except (errors.HTTPClientError, errors.IncompleteReadError) as error:
                 if not tries_left:
                     raise _failed(self.path(key), error) from error
@@ -224,10 +256,11 @@ class S3Backend(Backend):
     def remove_all(self, keys: Iterable[str]) -> None:
         waiting = iter(keys)
         while batch := [*itertools.islice(waiting, _DELETES_MAX)]:
-            objects = {"Objects": [{"Key": self._key(key)} for key in batch], "Quiet": True}
+            objects = {"Objects": [{"Key": self._key(key)} for key in batch]}
             try:
-                is_done = not self._request("delete_objects", batch[0], Delete=objects).get("Errors")
-            except (Unavailable, FileNotFoundError):
+                reply = self._request("delete_objects", batch[0], Delete=objects)
+                is_done = len(reply.get("Deleted", ())) == len(batch)
+            except Unavailable:
                 is_done = False
             if not is_done:  # not every store deletes in batches; a real failure is raised here
                 super().remove_all(batch)
@@ -238,7 +271,7 @@ class S3Backend(Backend):
             for one in found.get("Uploads", ()):
                 if one["Initiated"].timestamp() * 1e9 <= begun_before_ns:
                     self._request("abort_multipart_upload", "", Key=one["Key"], UploadId=one["UploadId"])
-        except (Unavailable, FileNotFoundError) as error:
+        except Unavailable as error:
             _log.info("abandoned uploads are left to the bucket's lifecycle rule: %s", error)
 
     def _exercise(self, key: str) -> None:
@@ -267,7 +300,11 @@ class S3Backend(Backend):
 
     def _put(self, key: str, data: bytes, **condition: str) -> None:
         """A bucket with Object Lock rejects a put without a checksum."""
-        self._ask("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
+        try:
+            self._ask("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
+        except _ForeignReply:
+            if (stored := self.read(key)) is None or stored.data != data:
+                raise
 
     def _read_back(self, key: str, data: bytes) -> None:
         found = self.read(key)
@@ -283,25 +320,43 @@ class S3Backend(Backend):
         return f"{self._key(key)}/".lstrip("/")
 
     def _ask(self, operation: str, key: str, **options: object) -> dict[str, Any]:
-        return self._request(operation, key, Key=self._key(key), **options)
+        """A request for one object. botocore retries neither a 404 nor a 409."""
+        for tries_left in reversed(range(_TRIES)):
+            try:
+                return self._request(operation, key, Key=self._key(key), **options)
+            except (_BareNotFound, ConcurrentWriter) as error:
+                may_be_missing = isinstance(error, _BareNotFound) and operation in _ON_EXISTING
+                if may_be_missing and self._first_key(key, self._key(key)) != self._key(key):
+                    raise missing(self.path(key)) from error
+                if not tries_left:
+                    raise
+        raise AssertionError("unreachable")
 
     def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
-        with self._translated(operation, key):
-            found: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
-            return found
+        with self._translated(operation, key, is_conditional="IfMatch" in options):
+            reply: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
+        if not _is_from_store(operation, reply):
+            if "Body" in reply:
+                reply["Body"].close()
+            raise _failed(self.path(key), f"the reply to {operation} is not that of S3", _ForeignReply)
+        return reply
 
     @contextmanager
-    def _translated(self, operation: str, key: str) -> Iterator[None]:
+    def _translated(self, operation: str, key: str, *, is_conditional: bool) -> Iterator[None]:
         """Turn botocore's errors into ours. botocore has already retried the transient ones."""
         errors, path = self._client.get()[0], self.path(key)
+        from botocore.parsers import ResponseParserError  # `get` has reported it if botocore is missing
+
         try:
             yield
         except errors.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code"))
-            if code in _NOT_FOUND and operation != "list_objects_v2":
+            if code == "NoSuchKey" and (operation in _ON_EXISTING or is_conditional):
                 raise missing(path) from error
-            if code in _CONFLICT:
+            if code in _CHANGED and operation == "put_object":
                 raise taken(path) from error
+            if code in _CONFLICT:  # the other write may fail too, so the name need not be taken
+                raise concurrent_writer(path) from error
             if code == "InvalidRange":
                 raise EOFError(path) from error
             if code == "InvalidObjectState":
@@ -313,11 +368,14 @@ class S3Backend(Backend):
             if code == "NoSuchBucket":
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
-            raise _failed(path, error) from error
+            is_404 = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") == 404
+            raise _failed(path, error, _BareNotFound if is_404 else Unavailable) from error
         except (errors.NoCredentialsError, errors.CredentialRetrievalError) as error:
             raise _no_credentials(error) from error
         except errors.BotoCoreError as error:
             raise _failed(path, error) from error
+        except (ResponseParserError, RecursionError) as error:  # botocore recurses on endless redirects
+            raise _failed(path, f"the reply to {operation} is not that of S3") from error
 
 
 class _Upload:
@@ -346,6 +404,8 @@ class _Upload:
             self._backend.write(self._key, bytes(self._held))
         try:
             verify(self._backend.open(self._key))
+        except FileNotFoundError as error:
+            raise _failed(self._backend.path(self._key), "the upload was not stored") from error
         except Corrupt:
             self._backend.remove(self._key)
             raise
@@ -363,6 +423,21 @@ class _Upload:
 
     def _ask(self, operation: str, **options: object) -> dict[str, Any]:
         return self._backend._ask(operation, self._key, UploadId=self._id, **options)
+
+
+def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
+    """botocore takes a web page with status 200 for an object, an empty listing or a completed write."""
+    status, headers = (reply["ResponseMetadata"][name] for name in ("HTTPStatusCode", "HTTPHeaders"))
+    if operation == "list_objects_v2":
+        return "NextContinuationToken" in reply if reply.get("IsTruncated") else "IsTruncated" in reply
+    if operation == "create_multipart_upload":
+        return "UploadId" in reply
+    if operation not in (*_ON_EXISTING, "put_object", "upload_part"):
+        return True  # the caller checks the effect
+    if (operation, status) == ("delete_object", 204):
+        return True
+    is_page = headers.get("content-type", "").startswith("text/html") and headers.get("content-length") != "0"
+    return not is_page and ("etag" in headers or "x-amz-request-id" in headers)
 
 
 def _md5(data: bytes) -> str:
@@ -433,9 +508,9 @@ def _denied(path: str, permission: str) -> AccessDenied:
     )
 
 
-def _failed(path: str, error: Exception) -> Unavailable:
+def _failed(path: str, error: object, kind: type[Unavailable] = Unavailable) -> Unavailable:
     text = " ".join(str(error).split())[:500]
-    return Unavailable(
+    return kind(
         f"{path}: the object store failed: {text}",
         remedy="check the AWS_ variables of the environment; try again",
     )
