@@ -24,7 +24,7 @@ SERVERS = (
 """Where systems install the server. The shell starts it, so sshd need not have the subsystem enabled."""
 
 _INIT, _OPEN, _CLOSE, _READ, _LSTAT, _STAT, _STATUS = 1, 3, 4, 5, 7, 17, 101
-_OK, _END_OF_FILE = 0, 1
+_END_OF_FILE = 1
 _ERRORS = {2: errno.ENOENT, 3: errno.EACCES}
 _FOR_READING = struct.pack(">II", 1, 0)
 _ATTRIBUTES = struct.Struct(">IQIII")
@@ -73,7 +73,8 @@ class Sftp:
         """The body of each response; empty at the end of a file."""
         bodies = []
         for kind, body in self._exchange(requests):
-            if kind == _STATUS and (code := int.from_bytes(body[:4])) not in (_OK, _END_OF_FILE):
+            code = int.from_bytes(body[:4])
+            if kind == _STATUS and (requests[0][0], code) != (_READ, _END_OF_FILE):
                 number = _ERRORS.get(code, errno.EIO)
                 raise OSError(number, os.strerror(number), path)
             bodies.append(b"" if kind == _STATUS else body)

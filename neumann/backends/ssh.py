@@ -62,7 +62,9 @@ _PRINTED_BYTES_MAX = 16 * 1024
 """A command may be so long on every system, with four characters for each byte."""
 _PRINTED = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range(256))
 """Each byte as printf of every shell takes it."""
-_SSH_FAILED = 255
+_HAS_MOVED, _NOT_RUN, _SSH_FAILED = 99, 126, 255
+"""Exit statuses: that of our append, the lowest for a program that did not start or was killed, and ssh's."""
+_TAIL_FAILED = "tail-status="
 _ERRORS = {
     text: number
     for number in (
@@ -110,7 +112,7 @@ class _Lost(Exception):
 
 
 class _Shell:
-    """One connection: it runs one command after the other, and returns output and errors."""
+    """One connection: it runs one command after the other, and returns the result of each."""
 
     def __init__(self, command: Sequence[str], host: str) -> None:
         self.sftp: Sftp | None = None
@@ -124,12 +126,13 @@ class _Shell:
             self._said.close()
             raise
 
-    def run(self, script: str) -> tuple[bytes, str]:
-        """(output, end of standard error); _Lost if the connection ends before the answer is complete."""
+    def run(self, script: str) -> tuple[bytes, str, int]:
+        """(output, end of standard error, exit status); _Lost if the connection ends before that."""
         process, end = self._process, self._token.decode()
         assert process.stdin is not None and process.stdout is not None
         line = (
-            f"{{ e=$({{ {script} ; }} 2>&1 >&3 3>&- </dev/null | tail -c {_SAID_BYTES_MAX}); }} 3>&1; "
+            f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {end}=$?"; }} '
+            f"| tail -c {_SAID_BYTES_MAX}); }} 3>&1; "
             f"printf '\\n{end} '; printf '%s' \"$e\" | tr '\\n' ' '; echo\n"
         )
         try:
@@ -137,7 +140,9 @@ class _Shell:
             process.stdin.flush()
         except OSError as error:
             raise _Lost(self._last_words()) from error
-        return self._answer(process.stdout.fileno())
+        output, trailer = self._answer(process.stdout.fileno())
+        message, _, status = trailer.partition(f"{end}=")  # a shell that is killed prints no status
+        return output, message.strip(), int(status) if status.isdigit() else _NOT_RUN
 
     def start_sftp(self) -> None:
         """Replace the shell by the host's sftp-server, if it has one."""
@@ -233,7 +238,7 @@ class SshFiles:
             if shell.sftp is not None:
                 return shell.sftp.stat(path, follow=follow)
             output = _run(shell, f"ls -lnd{'L' if follow else ''} -- {self._quoted(path)}", path)
-            return _parse(output.decode(errors="surrogateescape"))[1]
+            return _parse(output.decode(errors="surrogateescape"), path)[1]
 
         return self._using(self._readers, ask, _PAUSES_S)
 
@@ -247,7 +252,7 @@ class SshFiles:
                     return {}
                 continue
             lines = output.decode(errors="surrogateescape").splitlines()
-            return dict(_parse(line) for line in lines if not line.startswith("total "))
+            return dict(_parse(line, path) for line in lines if not line.startswith("total "))
         raise Unavailable(
             f"{path} could not be listed: files were deleted during each of {_LISTINGS} attempts",
             remedy="try again when less is written there",
@@ -268,7 +273,13 @@ class SshFiles:
         def read(shell: _Shell) -> bytes:
             if shell.sftp is not None:
                 return shell.sftp.read(key, offset, length)
-            return _run(shell, f"tail -c +{offset + 1} -- {self._quoted(key)} | head -c {length}", key)
+            # A pipeline has the status of its last command. `tail` may fail once `head` has enough.
+            tail = f'tail -c +{offset + 1} -- {self._quoted(key)} || echo " {_TAIL_FAILED}$?" >&2'
+            output, message, status = shell.run(f"{{ {tail}; }} | head -c {length}")
+            message, _, tail_status = message.partition(_TAIL_FAILED)
+            if status or ((message or tail_status) and len(output) < length):
+                raise _os_error(message, status or (int(tail_status) if tail_status.isdigit() else 1), key)
+            return output
 
         return self._using(self._readers, read, _PAUSES_S)
 
@@ -277,19 +288,23 @@ class SshFiles:
     def append(self, path: str, data: bytes, offset: int) -> None:
         """Write at the end of a file. The end must be at `offset`; Unavailable if it is elsewhere."""
         name = self._quoted(path)
-        is_there = f'[ "$(wc -c < {name})" -eq {offset} ]'
-        # This is ten times as fast as another ssh, but printf has no clear word for a full disk.
-        if (offset or path.endswith(PART)) and len(data) <= _PRINTED_BYTES_MAX:
-            text = "".join(map(_PRINTED.__getitem__, data))
-            script = f"if {is_there}; then printf '{text}' >> {name}; else echo no; fi"
-            has_moved = bool(self._change(script, path))
+        # printf is ten times as fast as another ssh, but has no clear message for a full disk.
+        is_short = bool(offset or path.endswith(PART)) and len(data) <= _PRINTED_BYTES_MAX
+        write = f"printf '{''.join(map(_PRINTED.__getitem__, data))}'" if is_short else "cat"
+        measure = f"n=$(wc -c < {name})"
+        checked = f"{write} >> {name} && {measure} && [ $n -eq {offset + len(data)} ]"
+        script = f"{measure} && if [ $n -eq {offset} ]; then {checked}; else (exit {_HAS_MOVED}); fi"
+        if is_short:
+            _, message, status = self._using(self._shells, lambda shell: shell.run(script), ())
         else:
-            has_moved = self._pipe(f"{is_there} && cat >> {name}", path, data)
-        if has_moved:
+            message, status = self._pipe(script, data)
+        if status == _HAS_MOVED:
             raise Unavailable(f"{path} does not end at byte {offset} any more", remedy="try again")
+        if status:
+            raise _os_error(message, status, path)
 
-    def _pipe(self, script: str, path: str, data: bytes) -> bool:
-        """Run a command with this input, in an ssh of its own. True if it failed without a word."""
+    def _pipe(self, script: str, data: bytes) -> tuple[str, int]:
+        """Run a command with this input, in an ssh of its own. Returns its standard error and exit status."""
         process = _start(
             [*self._command, *_OPTIONS, "--", self._host, f"{_SHELL} -c {shlex.quote(script)}"],
             stdout=subprocess.DEVNULL,
@@ -304,9 +319,7 @@ class SshFiles:
         text = said.decode(errors="replace").strip()
         if process.returncode == _SSH_FAILED:
             raise self._unreachable(text)
-        if process.returncode and text:
-            raise _os_error(text, path)
-        return bool(process.returncode)
+        return text, process.returncode
 
     def sync(self, path: str) -> None:
         """fsync of a file or directory on that host."""
@@ -418,9 +431,9 @@ def _take(pool: _Pool) -> _Shell | None:
 
 
 def _run(shell: _Shell, script: str, path: str) -> bytes:
-    output, said = shell.run(script)
-    if said:
-        raise _os_error(said, path)
+    output, message, status = shell.run(script)
+    if message or status:
+        raise _os_error(message, status, path)
     return output
 
 
@@ -431,17 +444,23 @@ def _start(arguments: list[str], **streams: int | IO[bytes]) -> subprocess.Popen
         raise NeumannError(f"{arguments[0]} is not installed", remedy="install openssh-client") from error
 
 
-def _parse(line: str) -> tuple[str, FileStat]:
+def _parse(line: str, path: str) -> tuple[str, FileStat]:
     """Parse a line of `ls -ln`. `links` is 0 for a symbolic link, about which the line says nothing else."""
-    kind = KINDS[line[0]]
-    is_device = kind == "device"  # a device has two numbers in place of a size
-    _, links, _, _, size, *_, name = line.rstrip("\n").split(maxsplit=9 if is_device else 8)
-    stat = FileStat(0 if is_device else int(size), 0 if kind == "link" else int(links), 0, kind, 0)
+    try:
+        kind = KINDS[line[:1]]
+        is_device = kind == "device"  # a device has two numbers in place of a size
+        _, links, _, _, size, _, _, *_, name = line.rstrip("\n").split(maxsplit=9 if is_device else 8)
+        stat = FileStat(0 if is_device else int(size), 0 if kind == "link" else int(links), 0, kind, 0)
+    except (KeyError, ValueError):
+        raise OSError(errno.EIO, f"unexpected output of ls: {line!r:.80}", path) from None
     return name.partition(" -> ")[0] if kind == "link" else name, stat
 
 
-def _os_error(said: str, path: str) -> OSError:
-    """The error that a command reported, found by its text."""
-    number = next((number for text, number in _ERRORS.items() if text in said), errno.EIO)
-    text = os.strerror(number) if number != errno.EIO else said
-    return OSError(number, text, path)
+def _os_error(message: str, status: int, path: str) -> OSError:
+    """The error that a command reported, found by its text. If the program did not run, "No such file" is
+    about the program."""
+    number = next((number for text, number in _ERRORS.items() if text in message), 0)
+    if number and status < _NOT_RUN:
+        return OSError(number, os.strerror(number), path)
+    silent = f"a command on that host failed with exit status {status} and no message; its disk may be full"
+    return OSError(errno.EIO, message or silent, path)

@@ -1,0 +1,395 @@
+"""Every operation of the S3 and ssh backends meets every kind of reply that is neither success nor absence.
+
+An operation must give its right result or a plain failure. It never reports a stored object as missing, a
+free name as taken, other bytes, or a change that was not made.
+"""
+
+import contextlib
+import errno
+import hashlib
+import http.server
+import re
+import shutil
+import struct
+import threading
+from io import BytesIO
+from types import SimpleNamespace
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import botocore.endpoint
+import pytest
+
+from neumann.backends import s3, ssh
+from neumann.backends.base import Stored
+from neumann.backends.sftp import Sftp
+from neumann.errors import AccessDenied, Unavailable
+from tests import distant
+from tests.protection.losses import environment
+
+OLD, NEW = b"0123456789", b"new"
+BEFORE = {"wal/a": OLD, "wal/b": OLD}
+
+
+def tag(data):
+    return f'"{hashlib.md5(data).hexdigest()}"'
+
+
+def upload(backend, key):
+    started = backend.upload(key)
+    started.write(NEW)
+    started.commit(lambda file: file.close())
+
+
+def is_taken(backend):
+    try:
+        backend.create("wal/a", NEW)
+    except FileExistsError:
+        return True
+    return False
+
+
+# name: (call, its result, its changes to the objects)
+OPERATIONS = {
+    "probe": (lambda b: b.probe(), None, {}),
+    "list": (lambda b: [*b.list("wal")], ["a", "b"], {}),
+    "list directories": (lambda b: [*b.list()], ["wal"], {}),
+    "list missing": (lambda b: b.list("none"), {}, {}),
+    "stat": (lambda b: b.stat("wal/a").size, len(OLD), {}),
+    "exists": (lambda b: b.exists("wal/a"), True, {}),
+    "exists directory": (lambda b: b.exists("wal"), True, {}),
+    "exists missing": (lambda b: b.exists("wal/c"), False, {}),
+    "read": (lambda b: b.read("wal/a").data, OLD, {}),
+    "read missing": (lambda b: b.read("wal/c"), None, {}),
+    "read range": (lambda b: b.read_range("wal/a", 2, 6), OLD[2:8], {}),
+    "open": (lambda b: b.open("wal/a").pread(99, 0), OLD, {}),
+    "create": (lambda b: b.create("wal/c", NEW), None, {"wal/c": NEW}),
+    "create taken": (is_taken, True, {}),
+    "append": (lambda b: b.append("wal/c.part", NEW, 0), None, {"wal/c.part": NEW}),
+    "write": (lambda b: b.write("wal/a", NEW), None, {"wal/a": NEW}),
+    "replace": (lambda b: b.replace("wal/a", NEW, Stored(OLD, tag(OLD))), None, {"wal/a": NEW}),
+    "upload": (lambda b: upload(b, "wal/c"), None, {"wal/c": NEW}),
+    "remove": (lambda b: b.remove("wal/a"), None, {"wal/a": None}),
+    "remove all": (lambda b: b.remove_all(BEFORE), None, dict.fromkeys(BEFORE)),
+}
+
+
+def check(operation, backend, objects, failure):
+    """Run an operation. False if it fails as it may."""
+    call, expected, changes = operation
+    try:
+        result = call(backend)
+    except failure as error:
+        assert getattr(error, "errno", errno.EIO) == errno.EIO
+        return False
+    assert result == expected
+    assert objects() == {key: data for key, data in (BEFORE | changes).items() if data is not None}
+    return True
+
+
+# --- S3 ------------------------------------------------------------------------------------------
+
+
+def error(status, code):
+    return status, {}, f"<Error><Code>{code}</Code></Error>".encode()
+
+
+HTML = {"Content-Type": "text/html"}
+PAGE, LOOSE_PAGE = b"<html><body>Back soon</body></html>", b"<!DOCTYPE html><html><body>Back<br>soon"
+REPLIES = {
+    "bare 404": (404, {"Content-Type": "text/plain"}, b"404 page not found\n"),
+    "HTML 404": (404, HTML, PAGE),
+    "404 with another code": error(404, "NotFound"),
+    "HTML 200": (200, HTML, PAGE),
+    "HTML 200 without a type": (200, {}, PAGE),
+    "HTML 200 with an ETag": (200, HTML | {"ETag": '"5f-23"'}, PAGE),
+    "HTML 200 that is not XML": (200, HTML, LOOSE_PAGE),
+    "HTML 202 that is not XML": (202, HTML, LOOSE_PAGE),
+    "empty 200": (200, {}, b""),
+    "error in a 200": error(200, "InternalError"),
+    "HTML 403": (403, HTML, LOOSE_PAGE),
+    "bare 409": (409, {}, b""),
+    "409": error(409, "ConditionalRequestConflict"),
+    "503": error(503, "SlowDown"),
+    "short body": None,
+}
+
+
+class Store(http.server.ThreadingHTTPServer):
+    """A bucket in memory. `fault` takes the number of a request and its handler, and may return the reply."""
+
+    daemon_threads = True
+
+    def reset(self, fault=lambda number, request: None):
+        self.objects, self.parts, self.requests, self.fault = dict(BEFORE), b"", [], fault
+
+    def handle_error(self, *_):
+        """The client drops the connection of a reply that it rejects."""
+
+
+class Request(http.server.BaseHTTPRequestHandler):
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+    def serve(self):
+        url, store = urlsplit(self.path), self.server
+        self.key = unquote(url.path[1:].partition("/")[2])
+        self.query = dict(parse_qsl(url.query, keep_blank_values=True))
+        self.body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        self.kind = self.command, bool(self.key), "uploadId" in self.query
+        store.requests.append(self.kind)
+        status, headers, body = store.fault(len(store.requests) - 1, self) or self.reply()
+        self.send_response(status)
+        for name, value in ({"Content-Length": len(body)} | headers).items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(b"" if self.command == "HEAD" else body)
+
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
+
+    def log_message(self, *_):
+        """Quiet."""
+
+    def short_reply(self):
+        status, headers, body = self.reply()
+        return status, headers | {"Content-Length": len(body), "Connection": "close"}, body[: len(body) // 2]
+
+    def reply(self):
+        store, objects, old = self.server, self.server.objects, self.server.objects.get(self.key)
+        if "delete" in self.query:
+            keys = re.findall("<Key>(.*?)</Key>", self.body.decode())
+            store.objects = {key: data for key, data in objects.items() if key not in keys}
+            return xml("DeleteResult", *(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys))
+        if "uploads" in self.query:
+            return xml("InitiateMultipartUploadResult", "<UploadId>1</UploadId>")
+        if "partNumber" in self.query:
+            store.parts += self.body
+            return 200, {"ETag": tag(self.body)}, b""
+        if "uploadId" in self.query:
+            objects[self.key] = store.parts
+            return xml("CompleteMultipartUploadResult", f"<ETag>{tag(store.parts)}</ETag>")
+        if not self.key:
+            return self.listing()
+        if self.command == "DELETE":
+            objects.pop(self.key, None)
+            return 204, {}, b""
+        if self.command == "PUT":
+            if old is not None and self.headers["If-None-Match"]:
+                return error(412, "PreconditionFailed")
+            objects[self.key] = self.body
+            return 200, {"ETag": tag(self.body)}, b""
+        if old is None:
+            return error(404, "NoSuchKey")
+        if not self.headers["Range"]:
+            return 200, {"ETag": tag(old)}, old
+        first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+        span = f"bytes {first}-{min(last, len(old) - 1)}/{len(old)}"
+        return 206, {"ETag": tag(old), "Content-Range": span}, old[first : last + 1]
+
+    def listing(self):
+        prefix, rows = self.query.get("prefix", ""), {}
+        for key, data in sorted(self.server.objects.items()):
+            name, slash, _ = key.removeprefix(prefix).partition("/")
+            if key.startswith(prefix) and slash and "delimiter" in self.query:
+                rows[name] = f"<CommonPrefixes><Prefix>{prefix}{name}/</Prefix></CommonPrefixes>"
+            elif key.startswith(prefix):
+                rows[key] = f"<Contents><Key>{key}</Key><Size>{len(data)}</Size></Contents>"
+        return xml("ListBucketResult", "<IsTruncated>false</IsTruncated>", *rows.values())
+
+
+def xml(root, *children):
+    return 200, {}, f"<{root}>{''.join(children)}</{root}>".encode()
+
+
+@pytest.fixture(scope="module")
+def served():
+    with Store(("127.0.0.1", 0), Request) as server, environment(distant.Store(server.server_port).environ):
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        server.backend = s3.S3Backend(f"s3://{distant.BUCKET}")
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def store(served, monkeypatch):
+    monkeypatch.setattr(botocore.endpoint, "time", SimpleNamespace(sleep=lambda seconds: None))  # no backoff
+    monkeypatch.setattr(s3, "PART_BYTES", len(NEW))
+    served.reset()
+    return served
+
+
+@pytest.mark.parametrize("reply", REPLIES)
+def test_s3_classifies_a_reply_to_each_request_of_each_operation(store, reply):
+    """The reply comes for one request, and for all requests of its kind from that one on."""
+    for name, operation in OPERATIONS.items():
+        store.reset()
+        assert check(operation, store.backend, lambda: store.objects, ())
+        for position, kind in enumerate(store.requests):
+            for hits in (
+                lambda number, request, at=position: number == at,
+                lambda number, request, at=position, kind=kind: number >= at and request.kind == kind,
+            ):
+                store.reset(lambda n, one, hits=hits: hits(n, one) and (REPLIES[reply] or one.short_reply()))
+                print(name, position, kind)
+                check(operation, store.backend, lambda: store.objects, (Unavailable, AccessDenied))
+
+
+@pytest.mark.parametrize("reply", ["bare 404", "409"])
+@pytest.mark.parametrize("name", ["read", "create", "create taken", "remove"])
+def test_s3_repeats_a_request_after_a_bare_404_or_a_409(store, name, reply):
+    store.reset(lambda number, request: number == 0 and REPLIES[reply])
+    assert check(OPERATIONS[name], store.backend, lambda: store.objects, ())
+
+
+@pytest.mark.parametrize(
+    ("name", "most"), [("read missing", 1), ("exists missing", 2), ("exists directory", 2)]
+)
+def test_s3_confirms_an_absence_without_more_requests(store, name, most):
+    assert check(OPERATIONS[name], store.backend, lambda: store.objects, ())
+    assert len(store.requests) <= most
+
+
+def test_s3_finds_a_directory_after_a_key_with_the_same_prefix(store):
+    store.objects["wal.old"] = store.objects["tables.old"] = OLD
+    assert store.backend.stat("wal").kind == "directory" and not store.backend.exists("tables")
+
+
+def test_s3_believes_a_bare_404_that_a_listing_confirms(store):
+    store.reset(lambda number, request: request.key and REPLIES["bare 404"])
+    assert store.backend.read("wal/c") is None
+    store.backend.remove("wal/c")
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_s3_does_not_ignore_the_errors_of_single_keys_in_a_batch(store, is_lasting):
+    def fault(number, request):
+        if "delete" in request.query:
+            del store.objects["wal/a"]
+            failed = "<Error><Key>wal/b</Key><Code>AccessDenied</Code></Error>"
+            return xml("DeleteResult", "<Deleted><Key>wal/a</Key></Deleted>", failed)
+        return is_lasting and request.key == "wal/b" and error(403, "AccessDenied")
+
+    store.reset(fault)
+    assert check(OPERATIONS["remove all"], store.backend, lambda: store.objects, AccessDenied) != is_lasting
+
+
+@pytest.mark.parametrize("dropped", ["", "Content-Range"])
+def test_s3_notices_a_short_body_whose_length_was_adjusted(store, dropped):
+    def fault(number, request):
+        status, headers, body = request.reply()
+        headers.pop(dropped, None)
+        return status, headers, body[:4] if request.headers["Range"] else body
+
+    store.reset(fault)
+    assert not check(OPERATIONS["open"], store.backend, lambda: store.objects, Unavailable)
+
+
+@pytest.mark.parametrize("reply", [REPLIES["bare 404"], (302, HTML | {"Location": "/login"}, PAGE)])
+def test_s3_finds_nothing_missing_while_a_proxy_replies_to_everything(store, reply):
+    store.reset(lambda number, request: reply)
+    for name in ("exists missing", "read missing", "remove"):
+        assert not check(OPERATIONS[name], store.backend, lambda: store.objects, Unavailable)
+
+
+def test_s3_reads_a_range_through_a_proxy_that_ignores_it(store):
+    store.reset(lambda number, request: (200, {"ETag": tag(OLD)}, OLD))
+    assert store.backend.read_range("wal/a", 2, 3) == OLD[2:5]
+
+
+# --- ssh -----------------------------------------------------------------------------------------
+
+PROGRAMS = ["cat", "head", "ln", "ls", "mkdir", "mv", "printf", "rm", "sync", "tail", "wc"]
+FAILURES = {
+    "no message": "return 1",
+    "not installed": "echo 'sh: /bin/program: No such file or directory' >&2; return 127",
+}
+SSH_OPERATIONS = OPERATIONS | {
+    "append more": (lambda b: b.append("wal/a", NEW, len(OLD)), None, {"wal/a": OLD + NEW}),
+    "link": (lambda b: b.link("wal/a", "new/c"), None, {"new/c": OLD}),
+    "sync": (lambda b: b.sync("wal/a") or b.write("wal/a", OLD) or True, True, {}),
+}
+
+
+class Host:
+    """The shell of a host, without the network in between. One of its programs fails on the repository."""
+
+    def __init__(self, path):
+        self.path, self.root = path, path / "repo"
+        functions = "".join(
+            f'{name}() {{ if [[ "$*" != "-c 1000" && ("{name}" != printf || -f /dev/stdout) ]]; then\n'
+            f"echo {name} >> {path}/calls; if [ -e {path}/{name} ]; then . {path}/{name}; return; fi; fi\n"
+            f'command {name} "$@"; }}; export -f {name}\n'
+            for name in PROGRAMS
+        )
+        login = f'PATH={path}/bin:$PATH exec /bin/sh -c "${{@: -1}}"'
+        (path / "bin").mkdir()
+        for name, text in {"bin/sh": f'{functions}exec /bin/bash "$@"', "ssh": login}.items():
+            (path / name).write_text(f"#!/bin/bash\n{text}\n")
+            (path / name).chmod(0o755)
+
+    def reset(self, program="", failure=""):
+        shutil.rmtree(self.root, ignore_errors=True)
+        (self.root / "wal").mkdir(parents=True)
+        for key, data in BEFORE.items():
+            (self.root / key).write_bytes(data)
+        for name in [*PROGRAMS, "calls"]:
+            (self.path / name).unlink(missing_ok=True)
+        if program:
+            (self.path / program).write_text(failure)
+
+    def objects(self):
+        return {str(path.relative_to(self.root)): path.read_bytes() for path in self.root.glob("*/*")}
+
+
+@pytest.fixture
+def shell(tmp_path, monkeypatch):
+    host = Host(tmp_path)
+    monkeypatch.setenv("NEUMANN_SSH", f"{tmp_path}/ssh")
+    monkeypatch.setattr(ssh, "SERVERS", ("/nonexistent/sftp-server",))
+    with contextlib.closing(ssh.SshBackend(f"host:{host.root}")) as host.backend:
+        host.reset()
+        host.backend.sync("wal/a")  # it learns once which kind of `sync` the host has
+        yield host
+
+
+@pytest.mark.parametrize("name", SSH_OPERATIONS)
+def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
+    operation = SSH_OPERATIONS[name]
+    shell.reset()
+    assert check(operation, shell.backend, shell.objects, ())
+    for program in sorted(set((shell.path / "calls").read_text().split())):
+        for failure in FAILURES.values():
+            shell.reset(program, failure)
+            print(program, failure)
+            assert not check(operation, shell.backend, shell.objects, (Unavailable, OSError))
+
+
+@pytest.mark.parametrize(
+    ("name", "program", "failure"),
+    [
+        ("append more", "printf", "command printf n"),
+        ("append more", "printf", "kill -9 $BASHPID"),
+        ("upload", "cat", "command head -c 1"),
+        ("read", "tail", "command printf 012"),
+        ("list", "ls", "echo '<html>Back soon</html>'"),
+        ("list", "ls", "echo '-rw-r--r-- 1 0 0 10 Jan'"),
+        ("exists", "ls", ":"),
+        ("exists", "ls", "echo '<html>Back soon</html>' >&2; return 1"),
+    ],
+)
+def test_ssh_notices_a_short_or_foreign_result(shell, name, program, failure):
+    shell.reset(program, failure)
+    assert not check(SSH_OPERATIONS[name], shell.backend, shell.objects, (Unavailable, OSError))
+
+
+@pytest.mark.parametrize("position", range(3), ids=["stat", "open", "read"])
+@pytest.mark.parametrize("code", [0, 3, 4, 5, 8, None])
+def test_sftp_takes_no_other_status_and_no_short_reply_for_a_missing_or_empty_file(position, code):
+    def packet(kind, body):
+        return struct.pack(">IBI", 5 + len(body), kind, 0) + body
+
+    attributes = struct.pack(">IQIII", 15, len(OLD), 0, 0, 0o100644)
+    replies = [packet(105, attributes), packet(102, b"\0\0\0\1h"), packet(103, b"\0\0\0\x0a" + OLD)]
+    failed = replies[position][:-1] if code is None else packet(101, code.to_bytes(4)) + packet(101, bytes(4))
+    session = Sftp(BytesIO(), BytesIO(packet(2, b"") + b"".join(replies[:position]) + failed))
+    with pytest.raises(EOFError if code is None else OSError) as raised:
+        session.read("host:/file", 0, len(OLD))
+    assert not isinstance(raised.value, FileNotFoundError)
