@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
-from neumann.backends.base import Backend, Entry
+from neumann.backends.base import Backend, Entry, missing
 from neumann.backup.guard import lost_history
 from neumann.errors import Corrupt, WrongHistory
 from neumann.format import history as history_format
@@ -25,6 +25,7 @@ from neumann.snapshot.segment_file import (
 
 PAGE = 1000
 _OWNER_CANDIDATES = 10
+_LISTINGS = 3
 OWN_REPOSITORY = "point [backup] protect at a new repository and run neumann-admin reload"
 
 
@@ -135,10 +136,10 @@ def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:
 
 
 def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
-    """(last intact frame, whether nothing follows it). None if the part is missing or has no such frame."""
+    """(last intact frame, whether nothing follows it). None if the part has no such frame."""
     try:
         if (stored := backend.read(key_of(name))) is None:
-            return None
+            raise missing(backend.path(key_of(name)))
         size = intact_frames(stored.data, name).bytes
     except Corrupt:
         return None
@@ -150,7 +151,13 @@ def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
     """Find the end of the log after `archived_index`. This takes four requests at any age of the repository:
     history, listing, the end of the last segment, and the last part."""
     ensure_history(backend, history)
-    timeline = history.timeline
+    for _ in range(_LISTINGS - 1):
+        with contextlib.suppress(FileNotFoundError):  # a segment may have replaced a listed part
+            return _listed_end(backend, history.timeline, archived_index)
+    return _listed_end(backend, history.timeline, archived_index)
+
+
+def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
     listed: dict[str, Entry] = {}
     after = after_index(timeline, archived_index)
     while after < names.history_name(timeline):

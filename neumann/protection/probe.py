@@ -266,7 +266,7 @@ class _Probe:
                 last = None
             else:
                 last = log_files.read_seal(self.backend, name, entry)
-        except ColdObject:
+        except (ColdObject, FileNotFoundError):
             return None
         except OSError as error:
             if error.errno not in (errno.EIO, errno.EACCES):

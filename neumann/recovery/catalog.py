@@ -6,7 +6,8 @@ request. `files` and `segments` load everything. An error in reading is passed o
 for a missing file.
 
 The archive may be in use, and a part is removed as soon as its segment is complete. So a catalog first reads
-the parts into memory, and lists the segments after that.
+the parts into memory, and lists the segments after that. If a listed part has vanished, it reads the parts of
+the new listing too. One that stays listed and missing is an error, unless a segment replaces it.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from neumann.errors import (
     Corrupt,
     FormatTooNew,
     NeumannError,
+    Unavailable,
     WrongHistory,
 )
 from neumann.format import frame as frame_format
@@ -54,6 +56,7 @@ _Key = tuple[Timeline, int]
 """The timeline and first index of a segment, as in its name."""
 NO_END = 1 << 64
 """An index above all others."""
+_LISTINGS = 3
 
 
 class SegmentFile(NamedTuple):
@@ -136,13 +139,10 @@ class Catalog:
         self._unread: set[_Key] = set()  # loaded from `known`
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
         self._downloaded: dict[str, SegmentScan] = {}
-        listed = disk.list(directory) if directory else []
-        self._unreadable: dict[str, Corrupt] = {}  # parts, such as those that fail authentication
-        self._parts = self._read_parts(listed)
-        if self._parts:
-            listed = disk.list(directory)
-        self.names = listed
-        for name in listed:
+        self._unreadable: dict[str, NeumannError] = {}  # parts, such as those that fail authentication
+        self.names = disk.list(directory) if directory else []
+        self._parts = self._read_parts()
+        for name in self.names:
             self._look_at(name)
         self.is_empty = not self._paths and not self._parts
         self._cold = {
@@ -443,15 +443,32 @@ class Catalog:
         for timeline, first_index in sorted(self._paths):
             self._indexes.setdefault(timeline, []).append(first_index)
 
-    def _read_parts(self, listed: Iterable[str]) -> dict[str, bytes]:
-        paths = [f"{self.directory}/{name}" for name in listed if names.parse_part(name)]
-        read = []
-        for path, data in zip(paths, self._prefetcher.each(_read_part, paths), strict=True):
-            if isinstance(data, Corrupt):
-                self._unreadable[path] = data
-            read.append((path, b"" if isinstance(data, Corrupt) else data))
+    def _read_parts(self) -> dict[str, bytes]:
+        """Read the listed parts, and renew `names` after that."""
+        read: dict[str, bytes] = {}
+        vanished: list[str] = []
+        for _ in range(_LISTINGS):
+            listed = (f"{self.directory}/{name}" for name in self.names if names.parse_part(name))
+            paths, vanished = [path for path in listed if path not in read], []
+            for path, data in zip(paths, self._prefetcher.each(_read_part, paths), strict=True):
+                if data is None:
+                    vanished.append(path)
+                elif isinstance(data, Corrupt):
+                    self._unreadable[path], read[path] = data, b""
+                else:
+                    read[path] = data
+            if paths:
+                self.names = self._disk.list(self.directory)
+            if not vanished:
+                break
         # Several shutdowns may have archived the same open segment. The longest part includes the others.
-        longest = {_part_key(path): (path, data) for path, data in sorted(read, key=lambda p: len(p[1]))}
+        longest = {
+            _part_key(path): (path, data) for path, data in sorted(read.items(), key=lambda p: len(p[1]))
+        }
+        for path in vanished:
+            remedy = "try again; if that fails, check the storage, and any proxy or link on the way"
+            self._unreadable[path] = Unavailable(f"{path} is listed, but was not found", remedy=remedy)
+            longest[_part_key(path)] = path, b""
         return dict(sorted(longest.values()))
 
     def _is_superseded(self, part: str) -> bool:
@@ -548,12 +565,12 @@ def _read_begin(disk: Files, path: str) -> tuple[bytes, int]:
         file.close()
 
 
-def _read_part(disk: Files, path: str) -> bytes | Corrupt:
-    """b"" for a part that has become a segment since the listing."""
+def _read_part(disk: Files, path: str) -> bytes | Corrupt | None:
+    """None if it is missing. Usually it has become a segment since the listing."""
     try:
         return read_file(disk, path)
     except FileNotFoundError:
-        return b""
+        return None
     except Corrupt as error:
         return error
 
