@@ -196,6 +196,10 @@ class Backend(ABC):
         except FileExistsError as error:
             raise concurrent_writer(self.path(key)) from error
 
+    def stored_size(self, key: str, data: bytes) -> int:
+        """The size that a listing shows for an object with this content. Makes no request."""
+        return len(data)
+
     def link(self, source: str, key: str) -> None:
         """Give an object a second name; FileExistsError if that is taken. Needs `hard_links`."""
         raise AssertionError("this backend has no hard links")

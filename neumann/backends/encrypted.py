@@ -99,6 +99,10 @@ class EncryptedBackend(Backend):
         else:
             self._storage.append(self._stored(key), self._seal(key, data), offset)
 
+    def stored_size(self, key: str, data: bytes) -> int:
+        size = len(self._packed(key, data))
+        return _HEADER_BYTES + size + (size // CHUNK_BYTES + 1) * _TAG_BYTES
+
     def upload(self, key: str) -> Upload:
         assert not self._is_compressed(key), "the log is written in one piece"
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
@@ -152,9 +156,12 @@ class EncryptedBackend(Backend):
         """The blocks of table files are compressed already."""
         return self._name(key).startswith(f"{names.WAL}/")
 
+    def _packed(self, key: str, data: bytes) -> bytes:
+        return bytes(lz4.frame.compress(data)) if self._is_compressed(key) else data
+
     def _seal(self, key: str, data: bytes) -> bytes:
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return sealer.update(lz4.frame.compress(data) if self._is_compressed(key) else data) + sealer.finish()
+        return sealer.update(self._packed(key, data)) + sealer.finish()
 
     def _reader(self, key: str, stored: ReadableFile) -> ReadableFile:
         try:

@@ -42,7 +42,7 @@ class Stream:
     """See the module.
 
     index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
-    parts            the size of each part that the open segment has there
+    parts            the size of each part of the open segment, as a listing must show it
     garbage          parts that an uploaded segment has replaced
     uploaded         segments that the probe has not seen yet, and need not read
     unconfirmed_index   until this index is archived, a part may be missing
@@ -168,9 +168,9 @@ class Stream:
         is_comparable = index >= replica.wal.base.index and (enough is None or index < enough)
         if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
             raise log_files.second_writer(backend, self._history.timeline, index)
-        is_intact = (
-            self._covered_ns is not None and index >= self.index and self.parts.keys() <= end.parts.keys()
-        )
+        # The open part has just been read, and a failed append may have taken effect there.
+        is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self.parts.items())
+        is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
         if index < self.index:
             self._covered_ns = None
         self.index, self.time_ns = index, end.last.time_ns if end.last else 0
@@ -217,7 +217,7 @@ class Stream:
             if not offset and backend.capabilities.directories:
                 log_files.ensure_history(backend, history)
             backend.append(key_of(name), data, offset)
-            return backend, offset + len(data), frames[-1].header.time_ns
+            return backend, offset + backend.stored_size(key_of(name), data), frames[-1].header.time_ns
 
         self.writes += 1
         try:

@@ -174,7 +174,7 @@ class Watch:
             fault, stream.is_attached = Problem("second-writer", error.message, error.remedy), False
         elif found.base is not None:
             stream.garbage |= {name for name in found.parts if first_index_of(name) <= end}
-            self._check_parts(found, parts, writes == stream.writes and writes % 2 == 0, capabilities.append)
+            self._check_parts(found, parts, writes == stream.writes and writes % 2 == 0)
         self.view = View(found, end, hole, fault, *started)
 
     def _foreign_index(self, found: Findings) -> int:
@@ -184,17 +184,17 @@ class Watch:
         ends = (point for point in points if point is not None and point.index >= wal.base.index)
         return next((point.index for point in ends if wal.end_at(point.index) != point), 0)
 
-    def _check_parts(self, found: Findings, before: dict[str, int], is_idle: bool, has_sizes: bool) -> None:
+    def _check_parts(self, found: Findings, before: dict[str, int], is_idle: bool) -> None:
         """Compare the parts of the open segment with what the stream had written `before` the probe."""
         stream = self._stream
         sealed = max(found.end, self._replica.archiving.archiver.pushed_through)
         expected = {name: size for name, size in before.items() if first_index_of(name) > sealed}
         there = {name: one.size for name, one in found.parts.items() if first_index_of(name) > sealed}
-        lost = (name not in there or (has_sizes and there[name] < size) for name, size in expected.items())
+        lost = (name not in there or there[name] < size for name, size in expected.items())
         if found.has_changed_part or any(lost):
             stream.distrust_parts()
             stream.is_attached = False
-        elif is_idle and (there != expected if has_sizes else there.keys() != expected.keys()):
+        elif is_idle and there != expected:
             stream.is_attached = False  # another writer: attaching tells whether it has the same log
 
     def _is_decided(self, findings: Findings) -> bool:
