@@ -15,7 +15,8 @@ With `[backup] protect` the files go to `ArchivedLog.upload` instead of a comman
 
 A timeline's history file goes to the archive before its first segment. Until the log says that entries after
 the timeline's base are archived, each new leader sends the file again. After that, none does: the file marks
-a directory as the archive, and must not get into an empty directory where nothing is mounted.
+a directory as the archive, and must not get into an empty directory where nothing is mounted. Until then,
+the note in raft/archived tells this node that the file was stored before.
 
 A cluster that was made from another one's backup (--as-new-cluster) often starts with the settings of that
 cluster, and so with its archive. There nothing is archived until an operator has said once that it may be.
@@ -477,13 +478,19 @@ class Archiver:
             self._write_note([_digest(lines[0]), *lines[1:]])
 
     def _note(self, name: str) -> None:
-        """Note that a file is archived."""
-        command = self._log.settings().command
-        if not command:
-            return  # an upload is idempotent
-        noted, history = self._read_note(command), names.history_name(self._log.history().timeline)
+        if command := self._log.settings().command:  # an upload is idempotent
+            self.note(name, command)
+
+    def note(self, name: str, destination: str) -> None:
+        """Note that a file was archived by this command, or in this repository."""
+        noted, history = self._read_note(destination), names.history_name(self._log.history().timeline)
         if name not in noted:
-            self._write_note([_digest(command), *(one for one in noted if one == history), name])
+            self._write_note([_digest(destination), *(one for one in noted if one == history), name])
+
+    def may_have_archived(self, name: str, destination: str) -> bool:
+        """Whether the note has this file, or cannot be read."""
+        is_unreadable = not self._note_lines() and self._env.disk.exists(self._paths.archived)
+        return is_unreadable or name in self._read_note(destination)
 
     def _count_failure(self, name: str, failure: _Failure) -> None:
         self.status.failures_in_a_row += 1

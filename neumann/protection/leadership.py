@@ -124,14 +124,18 @@ class Leadership:
         if names.parse_history(name) is None:
             await self.stream.upload_segment(path, name)
             return
+        # The log records the archive only with its first segment, and a short run may end before that.
+        archiver = self.replica.archiving.archiver
+        is_new = not archiver.may_have_archived(name, self.location)
         try:
             await self._calls.run(
-                lambda: log_files.ensure_history(self._backend(), self._history, is_new=True),
+                lambda: log_files.ensure_history(self._backend(), self._history, is_new=is_new),
                 _HISTORY_PATIENCE_S,
             )
         except NeumannError as error:
             self._failures.add("upload", error)
             raise
+        archiver.note(name, self.location)
         self._failures.clear("upload")
 
     async def flush(self) -> None:
@@ -144,7 +148,9 @@ class Leadership:
             if view is not None and self.stream.index >= through and not self.stream.garbage:
                 is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
                 was_due |= is_due
-                if view.fault or not (is_due or (was_due and self._steps) or self._corruption(view)):
+                is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
+                is_busy = is_sealing or is_due or (was_due and self._steps)
+                if view.fault or not (is_busy or self._corruption(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
 
