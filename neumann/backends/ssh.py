@@ -64,7 +64,6 @@ _PRINTED = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range
 """Each byte as printf of every shell takes it."""
 _HAS_MOVED, _NOT_RUN, _SSH_FAILED = 99, 126, 255
 """Exit statuses: that of our append, the lowest for a program that did not start or was killed, and ssh's."""
-_TAIL_FAILED = "tail-status="
 _ERRORS = {
     text: number
     for number in (
@@ -273,13 +272,10 @@ class SshFiles:
         def read(shell: _Shell) -> bytes:
             if shell.sftp is not None:
                 return shell.sftp.read(key, offset, length)
-            # A pipeline has the status of its last command. `tail` may fail once `head` has enough.
-            tail = f'tail -c +{offset + 1} -- {self._quoted(key)} || echo " {_TAIL_FAILED}$?" >&2'
-            output, message, status = shell.run(f"{{ {tail}; }} | head -c {length}")
-            message, _, tail_status = message.partition(_TAIL_FAILED)
-            if status or ((message or tail_status) and len(output) < length):
-                raise _os_error(message, status or (int(tail_status) if tail_status.isdigit() else 1), key)
-            return output
+            output = shell.run(f"tail -c +{offset + 1} -- {self._quoted(key)} | head -c {length}")[0]
+            if len(output) < length:  # the end of the file, or a failure whose status the pipeline hides
+                output += _run(shell, f"tail -c +{offset + len(output) + 1} -- {self._quoted(key)}", key)
+            return output[:length]
 
         return self._using(self._readers, read, _PAUSES_S)
 

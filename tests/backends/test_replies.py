@@ -359,7 +359,8 @@ def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
         for failure in FAILURES.values():
             shell.reset(program, failure)
             print(program, failure)
-            assert not check(operation, shell.backend, shell.objects, (Unavailable, OSError))
+            is_done = check(operation, shell.backend, shell.objects, (Unavailable, OSError))
+            assert not is_done or program == "head", "only `head` can be done without"
 
 
 @pytest.mark.parametrize(
