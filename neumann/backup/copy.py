@@ -92,11 +92,7 @@ def copy(
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
-    unread = {f"{names.WAL}/{name}" for name, data in parts.items() if data is None}
-    found = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
-    unread |= {f"{names.SNAPSHOTS}/{name}" for name in found - {backup.id for backup in backups}}
-    for path in sorted(unread):
-        source.refuse_dangling(path)
+    _refuse_dangling(source, backups, parts)
     held = target.backups(with_records=False)
     here, there = with_histories(open_log(source), backups), with_histories(open_log(target), held)
     _check_owner(here, backups, there, held, target.location)
@@ -159,6 +155,15 @@ def copy(
 
 def _resolved(location: str) -> str:
     return posixpath.realpath(location) if location.startswith("/") else location
+
+
+def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], parts: dict[str, bytes | None]) -> None:
+    """A part or backup that is listed but could not be read was either just removed, or is a link."""
+    unread = {f"{names.WAL}/{name}" for name, data in parts.items() if data is None}
+    found = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
+    unread |= {f"{names.SNAPSHOTS}/{name}" for name in found - {backup.id for backup in backups}}
+    for path in sorted(unread):
+        source.refuse_dangling(path)
 
 
 def _check_owner(
