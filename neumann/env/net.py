@@ -17,7 +17,7 @@ import msgpack
 from neumann.config import split_address
 from neumann.env.interfaces import PeerHandler
 from neumann.env.settled import settled
-from neumann.env.tls import Tls, name_of_peer
+from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
 from neumann.env.together import Together
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
@@ -42,7 +42,11 @@ which is longer than most partitions last."""
 
 
 class _Link(asyncio.Protocol):
-    """The outgoing connection to one address. If it is down, the next message opens it again."""
+    """The outgoing connection to one address. If it is down, the next message opens it again.
+
+    The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
+    it is running, although the call failed.
+    """
 
     def __init__(self, address: str, handler: PeerHandler | None, tls: Tls, token: str) -> None:
         self.address = address
@@ -58,6 +62,7 @@ class _Link(asyncio.Protocol):
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._next_id = 1
         self._closed = False
+        self._reaction = ""
 
     def send(self, data: bytes) -> None:
         transport = self._transport
@@ -76,7 +81,8 @@ class _Link(asyncio.Protocol):
             assert self._dialling is not None
             await asyncio.wait([self._dialling], timeout=max(0.0, deadline - loop.time()))
             if self._transport is None:
-                raise Unavailable(f"{self.address} can't be reached", remedy="is that node running?")
+                text = self._reaction or f"{self.address} can't be reached"
+                raise Unavailable(text, remedy="is that node running?", detail=self._detail())
         call_id, self._next_id = self._next_id, self._next_id + 1
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
@@ -85,10 +91,13 @@ class _Link(asyncio.Protocol):
             return await settled(future, deadline)
         except TimeoutError:
             raise OutcomeUnknown(
-                f"{self.address} did not respond to {method} within {timeout_s:g} s"
+                f"{self.address} did not respond to {method} within {timeout_s:g} s", detail=self._detail()
             ) from None
         finally:
             self._calls.pop(call_id, None)
+
+    def _detail(self) -> dict[str, Any]:
+        return {"reached": True} if self._reaction else {}
 
     def close(self) -> None:
         self._closed = True
@@ -106,6 +115,7 @@ class _Link(asyncio.Protocol):
         no time limit: it can't be cancelled, and a second one beside it would only occupy another of the few
         lookup threads."""
         host, port = split_address(self.address)
+        self._reaction = ""
         try:
             with contextlib.suppress(OSError):  # from the lookup
                 found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -125,6 +135,8 @@ class _Link(asyncio.Protocol):
         except (OSError, TimeoutError) as error:
             if isinstance(error, ssl.SSLError | ssl.CertificateError):
                 self._tls.handshake_failed(self.address, error)
+            if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError):
+                self._reaction = f"TLS handshake with {self.address} failed: {describe(error) or 'closed'}"
             # uvloop closes a connection that was made just as we gave up, but doesn't tell its protocol.
             self.connection_lost(None)
             return False
@@ -138,6 +150,8 @@ class _Link(asyncio.Protocol):
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
         self._peer = name_of_peer(self._transport)
+        if is_encrypted(transport):  # a plain connection proves nothing: the kernel accepts it
+            self._reaction = "it completed the TLS handshake"
         self._unpacker = rpc.new_unpacker()
         self._transport.set_write_buffer_limits(high=_OUTBOX_BYTES_MAX)
         if self._token:  # the response is ignored
@@ -148,11 +162,12 @@ class _Link(asyncio.Protocol):
         self._waiting = []
 
     def data_received(self, data: bytes) -> None:
+        self._reaction = "it sent data"
         try:
             self._unpacker.feed(data)
             for message in self._unpacker:
                 self._take(message)
-        except (ValueError, TypeError, IndexError, msgpack.UnpackException):
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             assert self._transport is not None
             self._transport.abort()
 
@@ -170,11 +185,13 @@ class _Link(asyncio.Protocol):
             future.set_result(message[3])
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self._transport is not None:
+            self._reaction = f"the connection to {self.address} broke"
         self._transport = None
         calls, self._calls = self._calls, {}
         for future in calls.values():
             if not future.done():
-                future.set_exception(OutcomeUnknown(f"the connection to {self.address} broke"))
+                future.set_exception(OutcomeUnknown(self._reaction, detail=self._detail()))
 
 
 class RealNet:

@@ -51,6 +51,7 @@ from neumann.node.operations import POLL_S, check_leads
 from neumann.node.startup import DiskState, PeerReport, look, was_removed
 from neumann.raft.quorum import majority
 from neumann.recovery.adopt import read_identity
+from neumann.recovery.restore import query_peers
 from neumann.replica.replica import Replica
 
 _KEEP_REMEDY = "neumann-admin cluster-status on a peer; a cluster that is lost is restored with wal-replay"
@@ -94,6 +95,7 @@ def consenting_leader(
     """The peer that knows the leader whose consent is needed, for a state that is not refused. None if no
     consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
     leading = [a for a in answers.values() if a.leader not in ("", node_id) and a.history is not None]
+    leading = [a for a in leading if not a.ended]  # as in `refusal`
     if not on_disk.vote or any(a.history != on_disk.history for a in leading):
         return None
     return max(leading, key=lambda a: node_id in a.spares, default=None)
@@ -141,6 +143,8 @@ async def request_consent_offline(env: Env, config: Config) -> None:
         refused = refusal(on_disk, own.id, answers, is_stopped=True)
         if refused is not None:
             raise refused
+        if not answers:
+            await _refuse_unless_all_down(env.net, formation.peers)
         peer = consenting_leader(on_disk, own.id, answers)
         if peer is not None:
             departure = departure_of_disk(env.disk, paths, own.id)
@@ -149,6 +153,17 @@ async def request_consent_offline(env: Env, config: Config) -> None:
             )
     finally:
         formation.close()
+
+
+async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
+    """A peer without a usable report may be running, for example with other certificates."""
+    replies = await query_peers(net, peers, b"")
+    if running := replies.denying or sorted(peers.keys() - replies.silent):
+        raise RefusedByState(
+            f"the cluster may need this node's state: no report from {', '.join(running)}, which is running; "
+            "nothing was changed",
+            remedy="correct `peers` and the TLS settings of this node, or stop the whole cluster",
+        )
 
 
 async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from shlex import quote
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env, Net
@@ -20,8 +20,8 @@ from neumann.errors import (
     DiskFull,
     InUse,
     NeumannError,
+    OutcomeUnknown,
     RefusedByState,
-    Unauthorized,
     Unavailable,
     WrongHistory,
 )
@@ -81,7 +81,7 @@ class RestoreReport(NamedTuple):
 
 class PeerReplies(NamedTuple):
     """What the configured peers report about a cluster: the highest timeline that they know, which of them
-    serve it, which did not respond, and which denied access."""
+    serve it, which did not respond, and which are running but did not report their state."""
 
     seen: Seen
     serving: tuple[str, ...] = ()
@@ -89,7 +89,7 @@ class PeerReplies(NamedTuple):
     denying: tuple[str, ...] = ()
 
     def refuse_if_serving(self, cluster_id: bytes) -> None:
-        """InUse if a peer serves the cluster, or denies access. One that did not respond does not block."""
+        """InUse if a peer serves the cluster, or may do so. One that did not respond does not block."""
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
@@ -102,8 +102,9 @@ class PeerReplies(NamedTuple):
 def access_denied(peer: str) -> InUse:
     """The error for a peer that is running, and will not report its state."""
     return InUse(
-        f"{peer} is running and denies access, so it may be serving a cluster",
-        remedy="stop it first, or configure a certificate for this node that it accepts",
+        f"a peer is running and does not report its state, so it may be serving a cluster: {peer}",
+        remedy="stop it first, or give this node matching TLS settings and a certificate that it accepts; "
+        "if no node is at that address, remove it from `peers` for this command",
     )
 
 
@@ -231,6 +232,21 @@ async def refuse_living_cluster(net: Net, peers: Mapping[str, str], cluster_id: 
     return replies.seen
 
 
+async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
+    """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
+    failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
+    try:
+        report = await net.call(address, "who", [], _ASK_TIMEOUT_S)
+    except NeumannError as error:
+        if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
+            return None
+        raise
+    match report:
+        case {"cluster_id": bytes(), "history": bytes(), "serves": bool(), "vote": bool(), "data": _}:
+            return dict(report)
+    raise Unavailable("its response is not that of a neumann node")
+
+
 async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> PeerReplies:
     """Query all peers about this cluster, in parallel."""
     if not peers:
@@ -242,20 +258,17 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
     async def ask(node_id: str, address: str) -> None:
         nonlocal seen
         try:
-            said = await net.call(address, "who", [], _ASK_TIMEOUT_S)
-        except Unauthorized:
-            denying.append(f"{node_id} at {address}")
+            report = await query_peer(net, address)
+        except NeumannError as error:
+            denying.append(f"{node_id} at {address} ({error.message})")
             return
-        except NeumannError:
+        if report is None:
             silent.append(node_id)
-            return
-        if bytes(said["cluster_id"]) != cluster_id:
-            return
-        if said["serves"]:
-            alive.append(f"{node_id} at {address}")
-        if said.get("history"):
-            history = history_format.decode(bytes(said["history"]), f"the response of {node_id}")
-            seen |= Seen.of(history)
+        elif report["cluster_id"] == cluster_id:
+            if report["serves"]:
+                alive.append(f"{node_id} at {address}")
+            if report["history"]:
+                seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
 
     await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
     return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
