@@ -6,7 +6,8 @@ keeps running. Only leaders evaluate this, and fencing is a committed entry, `En
 
 1. The lower timeline is fenced if it was inactive when the other one was created. Its log shows that:
    the frames before and after that time are of different terms. (While log time waits for wrong clocks,
-   replica/log_time.py, an active timeline looks the same.)
+   replica/log_time.py, an active timeline looks the same. So does an idle one whose leader then crashes:
+   only a leader that stops or hands over in order logs an entry at the end of its term.)
 2. The higher timeline takes no writes while it meets a lower one that has not ended. After LIMIT_ROUNDS
    rounds of probes it fences itself: the lower one had time to decide, and keeps running.
 

@@ -108,6 +108,7 @@ class Replica(Context):
         self._tick_s = tick_ms(config) / 1000
         self._due_s = 0.0
         self._ticked_ns = 0
+        self._stalled_index = -1
 
         # From a command to a committed entry.
         segments = SealedSegments(self)
@@ -252,18 +253,41 @@ class Replica(Context):
         next_leader = successor(raft.progress, raft.configuration.voters)
         if not next_leader:
             return
-        raft.transfer_to(next_leader)
-        self.pump()
+        self.transfer_to(next_leader)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self.config.raft.election_timeout_ms / 1000
         while raft.role == "leader" and not self.has_ended and loop.time() < deadline_s:
             await asyncio.sleep(_HAND_OVER_POLL_S)
+
+    def transfer_to(self, node_id: str) -> None:
+        """Start to transfer the leadership to this voter."""
+        self._record_activity()
+        self.raft.transfer_to(node_id)
+        self.pump()
+
+    def _record_activity(self) -> None:
+        """Log that this term lasted until now. An idle log would look like that of a cluster that was down,
+        which a restore elsewhere fences (node/fencing.py).
+
+        The entry is a marker without effect: a Noop would record the idle time as a gap between terms.
+        Nothing waits for its commit, which the next leader completes, so a sole voter's last upload does not
+        include it.
+        """
+        state = self.state
+        if self._has_missed_ticks or self._stalled_index == self.raft.last.index:
+            return  # without peers a stall does not end the term, but the node was not active
+        if self.leads and state.feature_level >= FENCING_LEVEL and not (state.ended or self.space.refusal):
+            self.proposer.propose_now(Marker(feature_level=state.feature_level))
+            self.pump()
 
     async def stop(self) -> None:
         """Stop in order, and write a sync mark for the end of the log.
 
         Raises StorageFailed if the mark can't be written. Everything is closed in any case.
         """
+        await end_all(self._record_activity, self._close)
+
+    async def _close(self) -> None:
         archives_tail = not self.has_ended and self.archiving.is_last_resort()
         if not self.has_ended:
             self._halt(Unavailable("this node is stopping", remedy="try another node"))
@@ -319,6 +343,8 @@ class Replica(Context):
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self.metrics.loop_stall_seconds.observe(max(0.0, now_s - self._due_s))
+        if self._has_missed_ticks:
+            self._stalled_index = self.raft.last.index
         has_stalled, self._ticked_ns = self.has_stalled, self.env.clock.elapsed_ns()
         self._due_s = now_s + self._tick_s
         self._timer = loop.call_at(self._due_s, self._tick)
@@ -466,6 +492,10 @@ class Replica(Context):
         """See Context. A node without peers cannot be replaced while it is stalled."""
         if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
             return False
+        return self._has_missed_ticks
+
+    @property
+    def _has_missed_ticks(self) -> bool:
         limit_ns = max(_STALL_NS, self.config.raft.election_timeout_ms * 1_000_000)
         return self.env.clock.elapsed_ns() - self._ticked_ns >= limit_ns
 
