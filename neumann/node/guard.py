@@ -33,22 +33,37 @@ class TimelineGuard:
 
     serves       False until the peers have answered, and while a lower timeline has not evaluated it
     has_evaluated   a leader has asked them since this node's start
-    is_ending    this timeline is about to end, so other timelines shall not end for it
     """
 
     def __init__(self, formation: Formation) -> None:
         self.serves = not formation.peers
-        self.is_ending = self.has_evaluated = False
+        self._is_ending = self.has_evaluated = False
+        self._leadership: tuple[Replica, int] | None = None
         self._is_asking = False
         self._formation = formation
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
         self._callers: dict[str, PeerReport] = {}
 
+    @property
+    def is_ending(self) -> bool:
+        """Whether this timeline is about to end, so that other timelines must not end for it. Only the
+        current leader knows that."""
+        if self._leadership is None or not self._is_ending:
+            return False
+        replica, term = self._leadership
+        return replica.raft.term == term and replica.raft.role == "leader" and not replica.has_ended
+
+    def _enter_term(self, replica: Replica) -> None:
+        """Forget what an earlier term has found: it may be long ago, or of the timeline before a rejoin."""
+        if self._leadership != (replica, replica.raft.term):
+            self._leadership = replica, replica.raft.term
+            self._is_ending, self._meeting, self._callers = False, None, {}
+
     def reason(self, replica: Replica) -> tuple[str, str]:
         """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
         reason."""
-        if not self._beside:
+        if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
             return "", ""
         other, own = self._beside[0], fencing.describe(replica.manifest.history)
         lost = judgment.only_here(replica.manifest.history, replica.raft.last.index, other.history)
@@ -67,12 +82,15 @@ class TimelineGuard:
             return {}
         self._is_asking = True
         try:
+            self._enter_term(replica)
             strangers, callers = self._strangers(replica), self._callers
             self._callers = {}
             answers = await self._formation.ask(strangers)
             answers |= {n: a for n, a in callers.items() if n in strangers and n not in answers}
             self.look(replica, answers)
             while self._beside and replica.raft.role == "leader" and not replica.is_settled:
+                if replica.has_ended:
+                    return answers
                 await asyncio.sleep(_LOOK_AGAIN_S)  # it must first apply an entry of its own term
             if replica.raft.role == "leader" and not replica.has_ended:
                 await self._judge(replica, answers)
@@ -99,7 +117,7 @@ class TimelineGuard:
                     "timeline was created"
                 )
                 await self._end(replica, lower, why)
-        self.is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
+        self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
         served, self.serves = self.serves, state.ended is not None or (self._meeting or winner) is None
         self.has_evaluated = True
         if self.serves != served:
@@ -124,11 +142,12 @@ class TimelineGuard:
         history = decode(data, f"the history that {node_id} sent")
         is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
         if is_stranger and history.timeline < replica.identity.timeline:
+            self._enter_term(replica)
             self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
         """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
-        self.is_ending, self.serves = True, False
+        self._is_ending, self.serves = True, False
         if lost := judgment.only_here(replica.manifest.history, replica.raft.last.index, successor.history):
             why += f", which discards {lost} of this one"
         log.warning("timeline %s ends: %s", replica.identity.timeline, why)
