@@ -7,7 +7,7 @@ keeps running. Only leaders evaluate this, and fencing is a committed entry, `En
 1. The lower timeline is fenced if it was inactive when the other one was created. Its log shows that:
    the frames before and after that time are of different terms. (While log time waits for wrong clocks,
    replica/log_time.py, an active timeline looks the same. So does an idle one whose leader then crashes:
-   only a leader that stops or hands over in order logs an entry at the end of its term.)
+   a leader logs an entry only when it hands over, or when a voter stops in order.)
 2. The higher timeline takes no writes while it meets a lower one that has not ended. After LIMIT_ROUNDS
    rounds of probes it fences itself: the lower one had time to decide, and keeps running.
 
@@ -31,7 +31,8 @@ LIMIT_ROUNDS = 10
 """So many rounds, one a second, a higher timeline waits for the judgment of a lower one."""
 
 BESIDE = "line.beside"
-"""The RPC by which the leader of a lower timeline says that it keeps running."""
+"""The RPC by which the leader of a lower timeline says that it keeps running, and a follower that it
+has run until now."""
 CLOCKS_APART_NS = 1_000_000_000
 """The clocks of two nodes may differ by so much."""
 

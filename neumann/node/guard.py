@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 
 from neumann.errors import NeumannError
 from neumann.format.history import decode, encode
+from neumann.format.limits import FENCING_LEVEL
 from neumann.format.special import Ended
 from neumann.node import fencing, judgment
 from neumann.node.fencing import Meeting, PeerTimeline
@@ -136,14 +137,36 @@ class TimelineGuard:
                     address = self._formation.peers[line.node_id]
                     await replica.env.net.call(address, fencing.BESIDE, told, _TELL_TIMEOUT_S)
 
-    def told(self, replica: Replica, node_id: str, data: bytes) -> None:
+    async def announce_stop(self, replica: Replica) -> None:
+        """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
+        that entry. When the whole cluster stops, the leader's own entry may come too late for a quorum."""
+        raft, limit_s = replica.raft, replica.config.raft.election_timeout_ms / 2000
+        address = replica.address_of(raft.leader)
+        is_follower = raft.role != "leader" and raft.node_id in raft.voters and not replica.has_ended
+        if not (is_follower and address and replica.state.feature_level >= FENCING_LEVEL):
+            return
+        params: list[object] = [raft.node_id, encode(replica.manifest.history)]
+        try:
+            async with asyncio.timeout(limit_s):
+                index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
+                while raft.durable_index < (index or 0):  # release 0.3.0 returns None
+                    await asyncio.sleep(_LOOK_AGAIN_S)
+        except (NeumannError, TimeoutError) as error:
+            log.info("stopping without a last entry from the leader: %r", error)
+
+    def told(self, replica: Replica, node_id: str, data: bytes) -> int:
         """The leader of a lower timeline calls. It counts like an answer if it is a configured peer that
-        can't be asked, and no member here: a copy of a member's old disk may call too."""
+        can't be asked, and no member here: a copy of a member's old disk may call too.
+
+        With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
         history = decode(data, f"the history that {node_id} sent")
+        if history == replica.manifest.history and replica.state.pause is None:
+            replica.record_activity()
         is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
         if is_stranger and history.timeline < replica.identity.timeline:
             self._enter_term(replica)
             self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
+        return replica.raft.last.index
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
         """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""

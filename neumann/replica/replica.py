@@ -100,7 +100,7 @@ class Replica(Context):
         self._owner = owner
         self._files = (opened.vote_file, opened.mark_file)
         self._is_pumping = False
-        self._was_leader = False
+        self._was_leader = self._is_stopping = False
         self._noop_index = 0
         self._last_leader = ""
         self._timer: asyncio.TimerHandle | None = None
@@ -248,6 +248,9 @@ class Replica(Context):
     async def hand_over(self) -> None:
         """If this replica leads, pass the leadership on. Wait at most one election timeout for that."""
         raft = self.raft
+        if not self._is_stopping:
+            self._is_stopping = True
+            await self._owner.guard.announce_stop(self)
         if self.has_ended or raft.role != "leader":
             return
         next_leader = successor(raft.progress, raft.configuration.voters)
@@ -261,11 +264,11 @@ class Replica(Context):
 
     def transfer_to(self, node_id: str) -> None:
         """Start to transfer the leadership to this voter."""
-        self._record_activity()
+        self.record_activity()
         self.raft.transfer_to(node_id)
         self.pump()
 
-    def _record_activity(self) -> None:
+    def record_activity(self) -> None:
         """Log that this term lasted until now. An idle log would look like that of a cluster that was down,
         which a restore elsewhere fences (node/fencing.py).
 
@@ -285,7 +288,7 @@ class Replica(Context):
 
         Raises StorageFailed if the mark can't be written. Everything is closed in any case.
         """
-        await end_all(self._record_activity, self._close)
+        await end_all(self.record_activity, self._close)
 
     async def _close(self) -> None:
         archives_tail = not self.has_ended and self.archiving.is_last_resort()
@@ -605,6 +608,10 @@ class Guard(Protocol):
     """The formation guard (node/guard.py). `serves` is False until it has passed."""
 
     serves: bool
+
+    async def announce_stop(self, replica: Replica) -> None:
+        """On a follower that is about to stop: have the leader call `record_activity`."""
+        ...
 
 
 class ReplicaOwner(Protocol):

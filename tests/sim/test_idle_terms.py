@@ -54,12 +54,24 @@ def is_fenced_by_a_restore_at(world, time_ns):
     return was_inactive(world.leader().state.term_gaps, time_ns)
 
 
-@pytest.mark.parametrize(("nodes", "has_peers"), [(1, False), (1, True), (3, True)])
-def test_a_cluster_was_active_until_its_clean_stop_and_no_longer(nodes, has_peers):
+@pytest.mark.parametrize(
+    ("nodes", "has_peers", "order"),
+    [
+        (1, False, ""),
+        (1, True, ""),
+        *((3, True, order) for order in ("leader first", "leader last", "together")),
+    ],
+)
+def test_a_cluster_was_active_until_its_clean_stop_and_no_longer(nodes, has_peers, order):
     async def script(world):
         running_ns = await idle(world)
-        for machine in sorted(world.machines, key=lambda one: not one.node.replica.leads):
-            await world.stop(machine)
+        machines = sorted(world.machines, key=lambda one: one.node.replica.leads == (order == "leader last"))
+        if order == "together":
+            await asyncio.gather(*map(world.stop, machines))
+        else:
+            for machine in machines:
+                await world.stop(machine)
+                await asyncio.sleep(IDLE_S * (order == "leader last"))
         await asyncio.sleep(IDLE_S)
         stopped_ns = world.machines[0].clock.true_ns()
         await asyncio.sleep(IDLE_S)
