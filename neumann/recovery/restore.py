@@ -242,7 +242,7 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
             return None
         raise
     match report:
-        case {"cluster_id": bytes(), "history": bytes(), "serves": bool(), "vote": bool(), "data": _}:
+        case {"cluster_id": bytes(), "serves": bool()}:
             return dict(report)
     raise Unavailable("its response is not that of a neumann node")
 
@@ -267,7 +267,7 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
         elif report["cluster_id"] == cluster_id:
             if report["serves"]:
                 alive.append(f"{node_id} at {address}")
-            if report["history"]:
+            if report.get("history"):
                 seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
 
     await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
