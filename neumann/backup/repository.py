@@ -254,7 +254,10 @@ class RepositoryFiles:
         path = f"{RECORDS}/{kind}/{name}{_SUFFIX}"
         where = f"{self.location}/{path}"
         try:
-            data = self.read(path)
+            try:
+                data = self.read(path)
+            except OSError:  # only a failure that lasts is corruption, for which callers have a fallback
+                data = self.read(path)
             return None if data is None else _decode(f"{kind}/{name}", data, where)
         except Corrupt as error:
             error.detail["file_kind"] = "record"
