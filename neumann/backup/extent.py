@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from neumann.backup.repository import LOG, RepositoryFiles
-from neumann.errors import ArchiveGap
+from neumann.errors import ArchiveGap, Corrupt
 from neumann.format import names
 from neumann.format.ids import Timeline
 
@@ -37,7 +37,11 @@ def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
 def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
-    known: _Extents = repository.read_cache(LOG, EXTENT)
+    try:
+        known: _Extents = repository.read_record(LOG, EXTENT)
+    except Corrupt:  # if it became readable again, it would name the deleted segments
+        repository.remove_record(LOG, EXTENT)
+        return
     left, ends = _extents(listed, going), {}
     for timeline, (first, last) in known.items():
         if timeline in left:
