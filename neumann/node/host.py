@@ -125,7 +125,7 @@ class Host:
                 self.refuse_member_of_cluster()
             await self._begin()
         except BaseException as error:
-            await end_all(self.stop, failed=error)
+            await end_all(self.stop, failed=_failure_of(error))
 
     def refuse_member_of_cluster(self) -> None:
         """For an embedded node without peers, which would advise a new timeline while its cluster runs."""

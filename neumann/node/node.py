@@ -16,6 +16,7 @@ from neumann.errors import (
     BadInput,
     NeumannError,
     NotLeader,
+    StorageFailed,
 )
 from neumann.format import command
 from neumann.node import counting, fencing, log_reads, operations, rejoin, status
@@ -81,7 +82,10 @@ class Node:
         node has stopped then too, and holds no lock or file any more."""
         self._queries.give_up()
         parts = (self.counts, self.scans, self._queries, self._tail_thread, self._restore_points)
-        await end_all(self.host.stop, *(part.close for part in parts))
+        try:
+            await end_all(self.host.stop, *(part.close for part in parts))
+        except OSError as error:
+            raise StorageFailed(f"while the node stopped: {error}", remedy="check the disk") from error
 
     def take_config(self, config: Config) -> None:
         """Use another configuration. It may differ only in keys that a reload can change."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from neumann.errors import StorageFailed
 from neumann.format import node_files
 from neumann.replica.responses import end_all
 from neumann.wal import TwoSlotFile
@@ -61,7 +62,7 @@ async def test_a_node_is_closed_even_if_parts_fail_to_close(
     monkeypatch.setattr(replica.scrub, "stop", _failing("the scrub", told))
     with monkeypatch.context() as patch:
         patch.setattr(archiving, "close", _failing("the archive", told))
-        with pytest.raises(OSError, match="the archive"):
+        with pytest.raises(StorageFailed, match="the archive"):
             await running.stop()
     await archiving.close()
     assert told == ["the archive", "the scrub"] and node.replica is None
