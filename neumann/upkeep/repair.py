@@ -101,6 +101,10 @@ class Repair:
                 if path in repaired or not await self.repair_file(error):
                     raise Corrupt(error.message, remedy=REMEDY, detail=error.detail) from error
                 repaired.add(path)
+            except OSError as error:
+                raise StorageFailed(
+                    f"a table file cannot be read: {error}", remedy="check the disk"
+                ) from error
 
     def submit(self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback) -> None:
         """`lane.submit(work, done)`. If `work` finds corruption, repair that and submit again, once for each
