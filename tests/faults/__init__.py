@@ -1,1 +1,4 @@
-"""Real faults on real processes: three servers in network namespaces, broken and repaired under load."""
+"""Real faults on real processes: three servers in network namespaces, broken and repaired under load.
+
+Also the exhaustive sweeps, which inject one fault at a time.
+"""
