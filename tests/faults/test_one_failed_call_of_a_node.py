@@ -24,6 +24,7 @@ from neumann.config import (
 from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.protection import Protection
+from neumann.shared import leftover
 from tests.faults.failing import sweep
 from tests.faults.site import LATER, NOW, Site, restore
 from tests.node.nodes import keys_of, put
@@ -199,3 +200,28 @@ def test_close(kind, tmp_path):
         check_second_attempt(site, keys, [], seen)
 
     sweep(run)
+
+
+@pytest.mark.parametrize("kind", ["directory", "bucket"])
+@pytest.mark.parametrize("state", ["closed", "crashed"])
+def test_comparison_of_a_leftover_directory(state, kind, tmp_path, monkeypatch):
+    """The store has run elsewhere since. Only the crashed directory has a write that the repository lacks."""
+    site, _ = prepared(kind, state, tmp_path)
+    site.disk.rename("/data", "/leftover")
+    site.run(restore("/data"), now_ns=NOW + 3600 * SECOND)
+    run_store(site, partial(fill, is_closed=True))
+    config = Config(node=NodeConfig("n1", "/leftover"), backup=BackupConfig(protect=site.location))
+    wanted = leftover.Leftover.OUTDATED if state == "closed" else leftover.Leftover.KEPT
+    before = site.state()
+
+    def run(fault):
+        def compare(env, repository):
+            monkeypatch.setattr(leftover, "RealDisk", lambda: env.disk)
+            with fault.armed():
+                return leftover.compare(config)
+
+        verdict = site.run(compare, fault)
+        assert verdict is wanted or (fault.failed and verdict is leftover.Leftover.KEPT)
+
+    sweep(run)
+    assert site.state() == before
