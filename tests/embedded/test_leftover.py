@@ -66,11 +66,14 @@ def forget_b():
 
 def test_an_outdated_directory_is_set_aside_and_restored():
     assert (decision("A"), decision("B")) == (Leftover.OUTDATED, Leftover.KEPT)
-    assert run("A", "again") == ["a", "again", "b"]
+    with start("A") as db:
+        db.put("t", "again", 1)
+        assert keys(db) == ["a", "again", "b"]
+        until(lambda: db.status().protection.last_verification, "the first backup is verified")
+        copy("A", "crashed")
     assert len(os.listdir("A/aside")) == 1
-    assert decision("B") is Leftover.OUTDATED
-    with neumann.Repository("repo").open_at("latest") as past:
-        assert past.get("t", "again")
+    assert run("B", "last") == ["a", "again", "b", "last"]
+    assert decision("crashed") is Leftover.OUTDATED
 
 
 def test_a_directory_with_a_write_that_the_repository_lacks_is_kept():
