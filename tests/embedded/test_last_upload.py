@@ -5,7 +5,7 @@ import asyncio
 import neumann
 import neumann.sync
 from neumann.errors import Unavailable
-from tests.embedded.apps import is_running, until
+from tests.embedded.apps import until
 
 
 class Outage:
@@ -43,7 +43,7 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
 
     async def never_reachable(name, raised):
         async with neumann.open(tmp_path / name) as db:
-            await db.put("t", "from an earlier run", 1)
+            await db.put("t", "k", 1)
         (tmp_path / f"{name}-repo").touch()
         async with neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo"):
             if raised:
@@ -59,7 +59,8 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
     )
     for name, error in zip("ab", errors[:2], strict=True):
         assert isinstance(error, Unavailable) and error.detail["data_dir"] == str(tmp_path / name)
-        assert not is_running(tmp_path / name)
+        async with neumann.open(tmp_path / name, shared=False) as db:
+            assert await db.get("t", "k")
     assert tuple(errors[2:]) == own and all(error.__notes__ for error in own)
 
 
