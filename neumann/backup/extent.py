@@ -65,15 +65,16 @@ def missing_log(repository: RepositoryFiles, listed: Sequence[str]) -> list[Arch
 
 def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[ArchiveGap]:
     for timeline, (first, last) in recorded.items():
-        there, end = present.get(timeline), dict[str, object](end_of=timeline)
+        there, own = present.get(timeline), dict[str, object](timeline=timeline)
+        end = own | {"end_of": timeline}
         if there is None:
             yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY, detail=end)
         if there is not None and there[0] > first:
-            yield ArchiveGap(f"{where}: {timeline} began with {first}, and that file is gone", remedy=_REMEDY)
+            text = f"{where}: {timeline} began with {first}, and that file is gone"
+            yield ArchiveGap(text, remedy=_REMEDY, detail=own | {"path": f"{where}/{first}"})
         if there is not None and there[1] < last:
-            yield ArchiveGap(
-                f"{where}: {timeline} had {last}, and that file is gone", remedy=_REMEDY, detail=end
-            )
+            text = f"{where}: {timeline} had {last}, and that file is gone"
+            yield ArchiveGap(text, remedy=_REMEDY, detail=end | {"path": f"{where}/{last}"})
 
 
 def _extents(listed: Sequence[str], without: Collection[str] = ()) -> _Extents:

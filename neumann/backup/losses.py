@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from neumann.backup.repository import LOG, Backup, RepositoryFiles
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
@@ -23,27 +23,43 @@ from neumann.snapshot.publish import table_path
 _NAME = "losses"
 
 
-class Losses(NamedTuple):
-    """What earlier checks found: their error messages without the location, and the ids of corrupt
-    backups."""
+class Loss(NamedTuple):
+    """What identifies a loss. `kind` is the code of its error, and `path` is relative to the repository. The
+    indexes are those of the lost entries, or 0 if they are unknown."""
 
-    errors: frozenset[str] = frozenset()
+    kind: str
+    path: str = ""
+    timeline: str = ""
+    first_index: int = 0
+    last_index: int = 0
+
+
+class Losses(NamedTuple):
+    """What earlier checks found, and the ids of corrupt backups. The message of each loss is stored only for
+    0.3.0, which compares messages."""
+
+    messages: Mapping[Loss, str] = {}
     backups: frozenset[str] = frozenset()
 
     def has(self, repository: RepositoryFiles, problem: NeumannError) -> bool:
         """Whether this problem was reported before."""
-        return _key(repository, problem) in self.errors
+        return _loss_of(repository, problem) in self.messages
 
     @property
     def segments(self) -> list[str]:
         """The names of the segments that were found corrupt."""
-        return re.findall(r"[0-9a-f-]+\.wal\b", " ".join(sorted(self.errors)))
+        return sorted(
+            {name for loss in self.messages for name in re.findall(r"[0-9a-f-]+\.wal\b", loss.path)}
+        )
 
 
 def read_losses(repository: RepositoryFiles) -> Losses:
     """The record, which is empty for a repository without losses."""
     record = repository.read_cache(LOG, _NAME)
-    return Losses(frozenset(record.get("errors", ())), frozenset(record.get("backups", ())))
+    messages = record.get("errors", ())
+    losses = [Loss(**one) for one in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
+    known = {loss: message for loss, message in zip(losses, messages, strict=True) if loss is not None}
+    return Losses(known, frozenset(record.get("backups", ())))
 
 
 def record_losses(
@@ -52,12 +68,16 @@ def record_losses(
     """Store these problems, and all `backups` that are corrupt. A check that read everything `replace`s the
     earlier problems, which forgets those that were repaired."""
     before = read_losses(repository)
-    errors = frozenset(_key(repository, problem) for problem in problems)
-    now = Losses(errors if replace else errors | before.errors, frozenset(backups))
+    known = {} if replace else dict(before.messages)
+    for problem in problems:
+        if (loss := _loss_of(repository, problem)) is not None:
+            known[loss] = before.messages.get(loss) or problem.message.replace(f"{repository.location}/", "")
+    now = Losses(dict(sorted(known.items())), frozenset(backups))
     if now != before and now == Losses():
         repository.remove_record(LOG, _NAME)
     elif now != before:
-        repository.write_record(LOG, _NAME, {"errors": sorted(now.errors), "backups": sorted(now.backups)})
+        record = {"losses": [loss._asdict() for loss in now.messages], "errors": [*now.messages.values()]}
+        repository.write_record(LOG, _NAME, record | {"backups": sorted(now.backups)})
 
 
 def is_loss(problem: NeumannError) -> bool:
@@ -113,8 +133,28 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     return log._replace(recoverable=recoverable), is_restorable
 
 
-def _key(repository: RepositoryFiles, problem: NeumannError) -> str:
-    return problem.message.replace(f"{repository.location}/", "")
+def _loss_of(repository: RepositoryFiles, problem: NeumannError) -> Loss | None:
+    """None unless the error's `detail` says what is lost. Such a problem is never excused."""
+    fields: dict[str, Any] = {
+        name: problem.detail[name] for name in Loss._fields[1:] if name in problem.detail
+    }
+    if not fields or not is_loss(problem):
+        return None
+    loss = Loss(problem.code, **fields)
+    return loss._replace(path=loss.path.removeprefix(f"{repository.location}/"))
+
+
+def _parse_0_3(message: str) -> Loss | None:
+    """The loss in a message that 0.3.0 stored. These patterns must not follow today's wording."""
+    if match := re.match(r"timeline (\S+): entries (\d+)\.\.(\d+) are missing", message):
+        return Loss(ArchiveGap.code, "", match[1], int(match[2]), int(match[3]))
+    if match := re.match(r"wal: the log of timeline (\S+) is gone", message):
+        return Loss(ArchiveGap.code, "", match[1])
+    if match := re.match(r"wal: (\S+) (?:began with|had) (\S+), and that file is gone", message):
+        return Loss(ArchiveGap.code, f"{names.WAL}/{match[2]}", match[1])
+    if match := re.match(r"((?:wal|snapshots|tables)/[^\s,:]+)(?:, offset \d+, index (\d+))?", message):
+        return Loss(Corrupt.code, match[1], first_index=int(match[2] or 0))
+    return None
 
 
 def _identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:

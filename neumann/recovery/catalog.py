@@ -628,7 +628,8 @@ def restore_points(
 def gap(timeline: Timeline, first_index: int, last_index: int) -> NeumannError:
     """The error for entries missing between two files, or for two files that don't fit together."""
     kind = WrongHistory if last_index < first_index else ArchiveGap
-    return kind(describe_gap(timeline, first_index, last_index))
+    detail = {"timeline": str(timeline), "first_index": first_index, "last_index": last_index}
+    return kind(describe_gap(timeline, first_index, last_index), detail=detail)
 
 
 def log_end(disk: Disk, paths: Paths) -> tuple[int, int]:

@@ -58,7 +58,8 @@ def check_log(
         files_read += is_read
         read = catalog.scan(segment, bodies=is_read)
         if catalog.is_corrupt(segment, read):
-            wrong.append(Corrupt(read.corruption))
+            detail = {"path": segment.path, "first_index": read.last.index + 1}
+            wrong.append(Corrupt(read.corruption, detail=detail))
         times = read.first_time_ns, read.last_time_ns
         run = LogRange(
             segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
@@ -75,6 +76,8 @@ def check_log(
                 wrong.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
             ranges.append(run)
         last = read.last
+    for problem in catalog.problems:
+        problem.error.detail["path"] = problem.path
     unusable = [problem.error for problem in catalog.problems]
     return LogCheck(ranges, [*unusable, *_foreign_files(catalog), *wrong], files_read)
 
