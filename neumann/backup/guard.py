@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import islice
 from shlex import quote
-from typing import Protocol
+from typing import Any, Protocol
 
+from neumann.backends.base import Backend
 from neumann.backup.create import check_owner
 from neumann.backup.extent import had_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import RepositoryFiles
-from neumann.errors import RefusedByState, WrongHistory
+from neumann.errors import RefusedByState, WrongHistory, WrongKey
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
@@ -65,6 +67,23 @@ def admit(
         )
         if is_expected and not backend.exists(path):
             raise lost_history(repository.location, history.timeline)
+
+
+def refuse_clear_text(
+    backend: Backend, folder: str, status: Mapping[str, Any], *, init: bool = False
+) -> None:
+    """For a writer that has no key and did not ask for clear text: WrongKey if the node with this `status`
+    has a key. A destination that already has unencrypted files in `folder` stays usable, unless the node
+    protects itself there. A node of 0.3.0 does not report its key, which only stops `init` there."""
+    protect = (status.get("archive", {}).get("protect") or {}).get("place")
+    is_own = backend.location in (protect, f"{protect}/{names.WAL}")
+    is_refused = status.get("encryption_key_file", is_own and init)
+    if is_refused and (is_own or not backend.list(folder, limit=1)):
+        has = "has" if "encryption_key_file" in status else "may have"
+        raise WrongKey(
+            f"refusing to write clear text to {backend.location}: the node {has} an encryption key",
+            remedy="give --encryption-key-file FILE (in Python, encryption_key_file=), or '' for clear text",
+        )
 
 
 def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:

@@ -21,7 +21,7 @@ from click.core import ParameterSource
 
 from neumann.cli import output, settings
 from neumann.config import Config, SecurityConfig, decode, split_address
-from neumann.errors import BadInput, ConfigError
+from neumann.errors import BadInput, ConfigError, NeumannError
 
 if TYPE_CHECKING:  # loaded by the commands that ask a node; wal-push runs for each segment and asks none
     import ssl
@@ -127,12 +127,32 @@ class Call:
             return found
         return config.node.admin_listen, config.security.token_file
 
-    @property
+    @cached_property
     def key_file(self) -> str:
-        """The repository's key file: --encryption-key-file, else the configured one, or ""."""
+        """The repository's key file: --encryption-key-file, else that of the embedded store in --data-dir,
+        else the configured one, or ""."""
         if self.key_option is not None:
             return self.key_option and settings.absolute(self.key_option)
-        return self.config.backup.encryption_key_file if self.config is not None else ""
+        configured = self.config.backup.encryption_key_file if self.config is not None else ""
+        return self._embedded_key_file() or configured
+
+    @property
+    def lacks_key(self) -> bool:
+        """Whether there is no key, although nobody has asked for clear text."""
+        return self.key_option is None and not self.key_file
+
+    def _embedded_key_file(self) -> str:
+        """Commands that write a node's rows also call `refuse_clear_text`, so the others can go on without
+        a reply."""
+        if self.admin is not None or self.node_dir is None or not _is_shared(self.node_dir):
+            return ""
+        try:
+            key_file = self.node.get("/admin/status").body.get("encryption_key_file")
+        except NeumannError:
+            key_file = None
+        if key_file is None:
+            self.note(f"the node in {self.node_dir} did not report whether it has an encryption key")
+        return key_file or ""
 
     def data_dir(self, given: str | None) -> str:
         """The absolute data directory: --data-dir, else the configured one."""
@@ -210,7 +230,7 @@ key_option = click.option(
     "--encryption-key-file",
     "key_option",
     metavar="FILE",
-    help="Key of an encrypted repository; '' for none. Default: [backup] encryption_key_file.",
+    help="Key of an encrypted repository; '' for none. Default: the node's encryption_key_file.",
 )
 
 

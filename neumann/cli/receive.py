@@ -10,6 +10,7 @@ import click
 
 from neumann.archive.receive import Closer, ReceiverLag, receive
 from neumann.backends.base import Backend
+from neumann.backup.guard import refuse_clear_text
 from neumann.cli import output
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.directories import open_backends, resolve_location
@@ -49,6 +50,8 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     with open_backends() as files:
         target = files.archive(resolve_location(dest), call.key_file)
         target.probe(repair=True)
+        if call.lacks_key:
+            refuse_clear_text(target, "", cluster)
         if call.key_file:
             target.make_directory()
         asyncio.run(_receive(call, addresses, target, status_interval, once))

@@ -54,7 +54,7 @@ class Store(Watchable):
         `encryption_key_file` defaults to the one that `neumann.open` was given; "" means no encryption."""
         from neumann.client.backup import back_up  # a store that takes no backup starts faster
 
-        key_file = self._key_file if encryption_key_file is None else encryption_key_file
+        key_file = (self._key_file or None) if encryption_key_file is None else encryption_key_file
         return await back_up(self._operation, repository, text("name", name), key_file, progress)
 
     async def wait_protected(self, timeout_s: float = 60.0) -> None:

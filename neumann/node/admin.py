@@ -222,6 +222,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
             report = status.cluster_status(host.replica) | down
     for part in admin.status_parts:
         report |= part()
+    report |= {"encryption_key_file": host.config.backup.encryption_key_file}
     return report | {"served_by": host.config.node.id}  # `node_id` is the leader's
 
 

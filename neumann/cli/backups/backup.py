@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from neumann.backup.guard import refuse_clear_text
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
@@ -17,6 +18,7 @@ from neumann.cli.directories import open_repository, repo_option
 from neumann.env import priority
 from neumann.env.clock import RealClock
 from neumann.env.endpoint import Endpoint
+from neumann.format.names import SNAPSHOTS
 from neumann.format.times import time_text
 
 _ROUTES = {
@@ -47,6 +49,8 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         open_repository(call, repo, create=init) as repository,
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
+        if call.lacks_key:
+            refuse_clear_text(repository.backend, SNAPSHOTS, call.node.get("/admin/status").body, init=init)
         cluster = RemoteCluster(partial(_over_http, call.node))
         done = take_backup(
             repository, cluster, RealClock(), name=name, init=init, config=call.config, progress=progress
