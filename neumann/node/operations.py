@@ -438,8 +438,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
     if to != own:
         if to not in status.heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
-        raft.transfer_to(to)
-        replica.pump()
+        replica.transfer_to(to)
         deadline = asyncio.get_running_loop().time() + timeout_s
         while raft.leader != to:
             gave_up = raft.role == "leader" and not raft.transferring

@@ -122,3 +122,14 @@ def test_a_suspended_node_does_not_claim_to_have_been_active(has_peers, runs_aga
         assert is_fenced_by_a_restore_at(world, suspended_ns)
 
     simulate(script, 1, has_peers=has_peers)
+
+
+def test_a_cluster_was_active_until_a_leader_transfer():
+    async def script(world):
+        running_ns, leading = await idle(world), world.leading()
+        process, node = leading.running
+        await process.call(node.leader_transfer(next(m.name for m in world.machines if m is not leading)))
+        await world.until(world.is_formed, LIMIT_S, "the new leader has settled")
+        assert not is_fenced_by_a_restore_at(world, running_ns)
+
+    simulate(script, 3)
