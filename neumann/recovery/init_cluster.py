@@ -23,7 +23,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, Unauthorized, WrongHistory
+from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
 from neumann.format.history import HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, LogPoint
@@ -49,7 +49,7 @@ from neumann.recovery.adopt import (
 )
 from neumann.recovery.catalog import Catalog, LogPart
 from neumann.recovery.replay import Replay, check_tables, copy_tables
-from neumann.recovery.restore import access_denied, refuse_changed, refuse_living_cluster
+from neumann.recovery.restore import access_denied, query_peer, refuse_changed, refuse_living_cluster
 from neumann.snapshot.segment_file import End
 from neumann.store.manifests import load_newest
 from neumann.wal.slots import TwoSlotFile
@@ -176,10 +176,10 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
     voting, holding = [], []
     for node_id, address in sorted(request.peers.items()):
         try:
-            said = await env.net.call(address, "who", [], 2.0)
-        except Unauthorized as error:
-            raise access_denied(f"{node_id} at {address}") from error
-        except NeumannError:
+            said = await query_peer(env.net, address)
+        except NeumannError as error:
+            raise access_denied(f"{node_id} at {address} ({error.message})") from error
+        if said is None:
             continue
         if said["serves"]:
             raise InUse(

@@ -17,6 +17,7 @@ from neumann.errors import BackPressure, BadInput, InUse, RefusedByState
 from neumann.format import rpc
 from neumann.node.rejoin import request_consent_offline
 from neumann.recovery import restore
+from neumann.recovery.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.server.rpc import RpcServer
 from tests.node.nodes import cluster, config_of, one_node
@@ -139,3 +140,15 @@ async def test_a_stopped_member_keeps_its_state_if_it_cannot_talk_to_its_running
         finally:
             await env.net.close()
             await env.jobs.close()
+
+
+async def test_no_empty_cluster_is_created_beside_a_peer_with_other_tls_settings(tmp_path, tls):
+    async with one_node(config_of(tmp_path)) as node:
+        env, peers = real_env(tls("require")), {"n1": node.config.node.listen}
+        try:
+            with pytest.raises(InUse):
+                await init_cluster(env, InitRequest(str(tmp_path / "n2"), "n2", "127.0.0.1:1", peers))
+        finally:
+            await env.net.close()
+            await env.jobs.close()
+    assert not (tmp_path / "n2/raft").exists()
