@@ -68,6 +68,10 @@ class DataDirectory:
         self._check_directories()
         if wal is not None:
             self._check_segment(wal)
+
+    def check_and_renew_lock(self, wal: Log | None) -> None:
+        """The periodic check. Never run two at once: one would find the other's new lock file taken."""
+        self.check(wal)
         if self._lock is not None and self.error is None:
             try:
                 self._lock.renew()

@@ -384,7 +384,8 @@ class Host:
     async def _check_directory(self) -> None:
         replica, started_ns = self.replica, self.env.clock.monotonic_ns()
         io_thread = replica.io_threads.wal if replica is not None else self.io_thread
-        await io_thread.run(partial(self.directory.check, None if replica is None else replica.wal))
+        wal = replica.wal if replica is not None else None
+        await io_thread.run(partial(self.directory.check_and_renew_lock, wal))
         self._checked(started_ns)
 
     def check_directory_if_overdue(self) -> None:
