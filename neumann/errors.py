@@ -203,7 +203,7 @@ class StorageFailed(NeumannError):
 def directory_lost(data_dir: str, cause: str) -> StorageFailed:
     """The error of a node whose data directory is gone. `detail` has `lost_directory`."""
     return StorageFailed(
-        f"the node of {data_dir} has stopped: {cause}",
+        f"lost the data directory {data_dir}: {cause}",
         remedy="put the directory back or restore a backup, then start the node or open the store again",
         detail={"lost_directory": data_dir},
     )
