@@ -264,6 +264,7 @@ async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
             replica.duties.propose_marker(seal=True)
             replica.pump()
         elif replica.protector is not None:
+            replica.protector.hurry(index)
             await replica.protector.refresh()
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + _PROTECTED_WAIT_S

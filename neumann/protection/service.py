@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.status import ProtectionStatus
@@ -36,6 +37,7 @@ class Protection:
         self._is_closed = False
         self._retries_last_upload = False
         self._known_index = 0
+        self._hurried_through: float = 0
         self._last_error = "the repository did not respond in time"
 
     def start(self) -> None:
@@ -53,7 +55,8 @@ class Protection:
 
     async def _supervise(self) -> None:
         while True:
-            self._current()
+            if (leadership := self._current()) is not None:
+                leadership.stream.is_hurried = leadership.stream.index < self._hurried_through
             await asyncio.sleep(_POLL_S if self._node.config.backup.protect else _UNUSED_POLL_S)
 
     async def _warm_up(self) -> None:
@@ -140,12 +143,16 @@ class Protection:
         if (leadership := self._current()) is not None:
             await leadership.refresh()
 
+    def hurry(self, through: int) -> None:
+        self._hurried_through = max(self._hurried_through, through)
+
     def request_backup(self) -> bool:
         if (leadership := self._current()) is not None:
             leadership.request_backup()
         return leadership is not None
 
     async def flush(self) -> None:
+        self._hurried_through = math.inf
         if (leadership := self._current()) is not None:
             await leadership.flush()
 

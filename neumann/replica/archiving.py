@@ -64,6 +64,10 @@ class Protector(Protocol):
         """Bring the status up to date, if that takes no more than a short time."""
         ...
 
+    def hurry(self, through: int) -> None:
+        """Upload the log through this index without waiting for `upload_interval`."""
+        ...
+
     def request_backup(self) -> bool:
         """Start a backup. False unless this node leads and has `protect`."""
         ...

@@ -1,5 +1,7 @@
 """The operation behind `Store.wait_protected`, in virtual time."""
 
+import asyncio
+
 from tests.protection.test_simulated import BOTH, simulated
 
 
@@ -26,3 +28,15 @@ async def test_a_follower_confirms_a_write_only_after_the_outage(it, kind):
     assert reply["problem"] and not await steps(follower, reply, 20)
     storage.is_down = False
     assert await steps(follower, reply, 20) and it.is_uploaded()
+
+
+@simulated
+async def test_a_waiting_client_does_not_wait_for_the_upload_interval(it):
+    await it.start(upload_interval=60.0)
+    leader = it.world.leader()
+    for _ in range(3):
+        await it.world.write()
+        assert await steps(leader, await step(leader), 2) and it.is_uploaded()
+    await it.world.write()
+    await asyncio.sleep(5)
+    assert not it.is_uploaded()
