@@ -103,7 +103,8 @@ class VirtualTable:
         harm.
 
         A constraint that is usable in every join order compares with a constant, and says little about the
-        number of rows. That is known only after one preparation of the statement.
+        number of rows. That is known only after one preparation of the statement. It saves no reading unless
+        it is on the key: if it seemed to, SQLite would scan the table once for each side of an OR.
         """
         offered: dict[int, _Constraint] = {}
         for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
@@ -121,10 +122,14 @@ class VirtualTable:
             if one.operator == "in":
                 info.set_aConstraintUsage_in(number, True)
         joins = sum(one.is_equality and number not in constants for number, one in taken.items())
-        rows = 4 + 96 // joins if joins else _ROWS_GUESSED >> 2 * min(len(taken), 2)
-        if any(one.is_on_key and (one.is_equality or one.operator == "in") for one in taken.values()):
-            rows = 1
-        info.idxStr, info.estimatedRows, info.estimatedCost = str(len(self.plans)), rows, 10.0 * rows
+        on_key = [one.operator for one in taken.values() if one.is_on_key]
+        if {"eq", "is", "in"} & {*on_key}:
+            rows = read = 1
+        elif joins:
+            rows = read = 4 + 96 // joins
+        else:
+            rows, read = (_ROWS_GUESSED >> 2 * min(len(some), 2) for some in (taken, on_key))
+        info.idxStr, info.estimatedRows, info.estimatedCost = str(len(self.plans)), rows, 10.0 * read
         self.plans.append(tuple(taken.values()))
         if info.nOrderBy and info.get_aOrderBy_iColumn(0) == _KEY:
             info.orderByConsumed = True  # keys are unique, so further columns in ORDER BY change nothing

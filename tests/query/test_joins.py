@@ -88,3 +88,14 @@ def test_an_index_refuses_no_row_that_the_statement_skips(tmp_path):
     assert rows_of(view, f"{sql} AND y.key > 'a'") == [(5,)]
     with pytest.raises(BadInput):
         ask(view, sql)
+
+
+@pytest.mark.parametrize(
+    "where", ["id = 1 OR id = 10", "id = ?1 OR item = 1 OR mail = 'x'", "id = 10 OR key < 'o10'"]
+)
+def test_or_needs_one_scan(shop, where):
+    sql, params = f"SELECT key FROM orders WHERE {where}", [10] * where.count("?")
+    whole, page = Counting(shop), Counting(shop)
+    assert rows_of(whole, sql, params)[-2:] == [("o1",), ("o10",)]
+    assert len(rows_of(page, f"{sql} ORDER BY key LIMIT 2", params)) == 2
+    assert whole.rows < 2 * ROWS and page.rows < ROWS
