@@ -28,24 +28,25 @@ def shield(sql: str) -> str:
     """The statement with SHIELD after each IN that must not become a constraint of a virtual table.
 
     SQLite presents `(key, a) IN (...)` as `key = ?`, without its affinity, and reports no collation for
-    `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows.
+    `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows. Through an alias, the
+    subquery can also get a collation from earlier in the statement.
     """
     tokens = list(words_of(sql))
     words = [word for word, _ in tokens] + [""] * 4
     closing: dict[int, int] = {}
-    with_comma, with_collate = set[int](), set[int]()  # the positions of closing parentheses
+    with_comma = set[int]()  # the positions of closing parentheses
     opened: list[int] = []
-    comma = collate = -1
+    comma = -1
     for at, word in enumerate(words):
-        comma, collate = at if word == "," else comma, at if word == "collate" else collate
-        if word == "(":
+        if word == ",":
+            comma = at
+        elif word == "(":
             opened.append(at)
         elif word == ")" and opened:
             closing[start := opened.pop()] = at
             if comma > start:
                 with_comma.add(at)
-            if collate > start:
-                with_collate.add(at)
+    collate = [*words, "collate"].index("collate")
     ends = set[int]()
     for at in (at for at, word in enumerate(words) if word == "in"):
         last = at + 1
@@ -54,6 +55,7 @@ def shield(sql: str) -> str:
             last += words[last + 1] == "("
         last = closing.get(last, last)
         is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
-        if (at - 1 in with_comma or last in with_collate) and words[last] and not is_operand:
+        is_collated = collate < last and words[at + 2] in ("select", "values", "with", "(")
+        if (at - 1 in with_comma or is_collated) and words[last] and not is_operand:
             ends.add(tokens[last][1])
     return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(ends), len(sql)]))

@@ -12,7 +12,7 @@ import pytest
 
 from neumann.format.times import time_text
 from neumann.store.view import View
-from tests.query.state import SECOND_NS, State, ask
+from tests.query.state import SECOND_NS, State, ask, rows_of
 
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
@@ -241,3 +241,13 @@ def test_joins_and_subqueries(tmp_path, seed):
         assert repr(ask(view, sql).rows) == repr(expected), sql
         answered += bool(expected)
     assert answered > 50
+
+
+@pytest.mark.parametrize(
+    "values", ["SELECT n", "(SELECT n)", "VALUES (n)", "n", "n, 'b'", "'A' COLLATE NOCASE"]
+)
+def test_a_collation_that_reaches_in_through_an_alias(tmp_path, values):
+    view, peer = both(random.Random(3), tmp_path)
+    assert rows_of(view, "SELECT key FROM cities WHERE lower(key) = 'a'") == [("A",), ("a",)]
+    sql = f"SELECT key, 'A' COLLATE NOCASE AS n FROM cities WHERE key IN ({values}) ORDER BY key"
+    assert rows_of(view, sql) == list(peer.execute(sql))
