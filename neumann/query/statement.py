@@ -312,8 +312,9 @@ class _Database:
         """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
         the first row of each table, and in the rows that it reads."""
         spelled = {*map(fold, self._spelled)}
+        joined = syntax.join_columns(self.sql) or set()
         for table in self._virtual:
-            used = spelled & {*FIXED} & self.reads.get(table.name, set())
+            used = spelled & {*FIXED} & {*self.reads.get(table.name, ()), *joined}
             table.watched = {column for column in used if f"_{column}" not in spelled}
             if table.watched:
                 first = self.view.scan(row_key(table.name, ""), table_end(table.name), limit=1)

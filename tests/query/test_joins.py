@@ -4,6 +4,7 @@ import pytest
 
 from neumann.errors import BadInput
 from neumann.query import columns
+from neumann.query.statement import warnings_of
 from tests.query.state import State, ask, rows_of
 from tests.query.test_statement import Counting
 
@@ -99,3 +100,13 @@ def test_or_needs_one_scan(shop, where):
     assert rows_of(whole, sql, params)[-2:] == [("o1",), ("o10",)]
     assert len(rows_of(page, f"{sql} ORDER BY key LIMIT 2", params)) == 2
     assert whole.rows < 2 * ROWS and page.rows < ROWS
+
+
+def test_a_field_that_using_misses_is_pointed_out(tmp_path):
+    state = State()
+    state.put("a", "1", {"time": 5})
+    state.put("b", "1", {"time": 5})
+    view = state.view(tmp_path)
+    missed, meant = (ask(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time"))
+    assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
+    assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
