@@ -35,12 +35,12 @@ _TITLE_ROWS_MAX = 20
 _UNNAMED = "unnamed"
 """What --key calls a first column without a name, as pandas and R write for their row labels."""
 
-_EXPONENT = r"([eE][-+]\d+)?"
+_EXPONENT = r"([eE][-+]\d{1,9})?"
 """1e5 is text, because it may be an id."""
 _NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?" + _EXPONENT)
 _INTEGERS = range(-(2**63), 2**64)
 _DIGITS_MAX = 17
-"""The significant digits of a float. A longer number is text, unless all its digits are those of a float."""
+"""A longer number is text, unless a float or an integer has exactly its digits."""
 _NUMBER_CHARS_MAX = 400
 """The largest float has 309 digits before its point."""
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
@@ -320,8 +320,10 @@ def _is_kept(number: float, written: str) -> bool:
     """Whether a row can hold the number without losing digits that mean something."""
     if isinstance(number, int):
         return number in _INTEGERS
+    if sum(map(str.isdigit, written)) <= _DIGITS_MAX or Decimal(repr(number)) == Decimal(written):
+        return True
     digits = len(re.sub(r"[eE].*|\D", "", written).strip("0"))
-    return digits <= _DIGITS_MAX or Decimal(f"{number:.{digits - 1}e}") == Decimal(written)
+    return Decimal(f"{number:.{digits - 1}e}") == Decimal(written)
 
 
 def _number_text(cell: str, decimal: str | None) -> str:

@@ -85,7 +85,19 @@ def test_floats_in_the_usual_formats(number, form, mark):
         assert repr(float(back["a"]["n"]) + 0) == repr(float(cell) + 0)
 
 
-@pytest.mark.parametrize("cell", [str(2**64), "0.12345678901234567890123", "1e5", "1e+999", "007", "Nan"])
+@pytest.mark.parametrize(
+    "cell",
+    [
+        str(2**64),
+        "0.12345678901234567890123",
+        "1e5",
+        "1e+999",
+        "007",
+        "Nan",
+        "9007199254740993.00",
+        "0e+" + "9" * 20,
+    ],
+)
 def test_what_a_number_would_change_is_text(cell):
     assert imported(f"key,n\na,{cell}\nb,1\n") == {"a": {"n": cell}, "b": {"n": "1"}}
 
