@@ -79,6 +79,8 @@ class _Column:
     text: _Cell | None = None
     ambiguous: _Cell | None = None
     lossy: _Cell | None = None
+    long_integer: _Cell | None = None
+    not_finite: _Cell | None = None
     escaped: _Cell | None = None
     escaped_count: int = 0
     has_data: bool = False
@@ -121,10 +123,16 @@ def _notices(header: _Header, columns: dict[str, _Column], reading: Reading) -> 
         if column.text is not None and (column.has_data or column.ambiguous):
             line, cell = column.text
             yield Notice("note", line, f"column {name} is text, not numbers, because of {cell!r:.40}")
-        if column.text is None and column.lossy is not None:
-            line, cell = column.lossy
-            what = f"column {name} is read as numbers, so {cell} becomes {_parse(cell, reading.decimal)}"
-            yield Notice("warning", line, f"{what}; --text {shlex.quote(name)} keeps it as written")
+        doubtful = column.long_integer or (None if column.has_data else column.not_finite)
+        if column.text is None and (first := column.lossy or doubtful):
+            line, cell = first
+            what = (
+                f"so {cell} becomes {_parse(cell, reading.decimal)}"
+                if column.lossy
+                else f"but {cell} may be text"
+            )
+            keep_text = f"--text {shlex.quote(name)} keeps it as written"
+            yield Notice("warning", line, f"column {name} is read as numbers, {what}; {keep_text}")
 
 
 def _rows(text: TextIO, delimiter: str, has_spaces: bool) -> Iterator[tuple[int, list[str], str]]:
@@ -256,12 +264,17 @@ def _classify(column: _Column, cell: _Cell, header: _Header, decimal: str | None
     ):
         column.ambiguous = column.ambiguous or cell
         return
+    if cell.text.strip() in _NOT_FINITE:  # also words, so they are no evidence of numbers
+        column.not_finite = column.not_finite or cell
+        return
     try:
         value = _parse(cell.text, decimal)
     except BadInput:
         column.text = column.text or cell
         return
     column.has_data = True
+    if type(value) is int and abs(value) >= 10**_DIGITS_MAX:
+        column.long_integer = column.long_integer or cell
     if column.lossy is None and type(value) in (int, float):
         written = _number_text(cell.text.strip(), decimal)
         if written != repr(value) and Decimal(written).as_tuple() != Decimal(repr(value)).as_tuple():

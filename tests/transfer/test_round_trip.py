@@ -43,9 +43,9 @@ class Rows(dict):
         return [key for key in self if key >= start]
 
 
-def imported(text, **reading):
+def imported(content, notify=lambda notice: None, **reading):
     rows = Rows()
-    counts = Import(rows, lambda notice: None).run(io.BytesIO(text.encode()), Reading("t", **reading))
+    counts = Import(rows, notify).run(io.BytesIO(content.encode()), Reading("t", **reading))
     assert not counts.refused
     return rows
 
@@ -105,3 +105,22 @@ def test_what_a_number_would_change_is_text(cell):
 def test_a_decimal_comma_with_an_exponent_is_not_guessed():
     with pytest.raises(BadInput):
         imported("key;n\na;1,5e-07\n")
+
+
+@pytest.mark.parametrize(
+    ("cells", "kind", "warnings"),
+    [
+        (["1", "1234567890123456789"], int, 1),
+        (["1", "12345678901234567"], int, 0),
+        (["nan", "inf"], float, 1),
+        (["nan", "0.5"], float, 0),
+        (["nan", "eng"], str, 0),
+    ],
+)
+def test_a_number_that_may_be_an_id_or_a_word_is_pointed_out(cells, kind, warnings):
+    content, notices = "key,n\na,{}\nb,{}\n".format(*cells), []
+    back = imported(content, notices.append)
+    assert [repr(row["n"]) for row in back.values()] == [repr(kind(cell)) for cell in cells]
+    assert [notice[0] for notice in notices] == ["warning"] * warnings
+    assert [row["n"] for row in imported(content, notices.append, text=("n",)).values()] == cells
+    assert len(notices) == warnings
