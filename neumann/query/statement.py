@@ -95,13 +95,13 @@ def _run(
 ) -> QueryResult:
     tables = _tables_spelled(view, sql, check)
     marked: set[str] = set()
-    is_collected, operators = False, COMPARISONS
+    is_collected, operators, may_index = False, COMPARISONS, True
     shielded = syntax.shield(sql)
     while True:
         check()
         text = spelling.mark(shielded, [*spelling.tables_of(tables), *marked], engine.keywords)
         known = {} if is_collected else _fields_named(engine, view, tables, text, bindings, check)
-        database = _Database(view, tables, text, check, known, marked, operators)
+        database = _Database(view, tables, text, check, known, marked, operators, may_index)
         try:
             with database.connect(engine) as connection:
                 _prepare(engine, connection, text, bindings)  # see VirtualTable.BestIndexObject
@@ -122,6 +122,9 @@ def _run(
             is_collected = True
             marked.update(found.columns)
         except engine.Error as error:
+            if database.scratch is not None and _is_of_temporary_file(engine, error):
+                may_index = False  # scans need no file, and are fast enough for a small join
+                continue
             table = _in_another_case(view, _message(error))
             if not table or table in tables:
                 raise _refusal(engine, error, database) from error
@@ -228,7 +231,7 @@ def _fields_named(
     joined = syntax.join_columns(sql)
     if len(words) > COLUMNS_MAX or joined is None:
         return {}
-    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {})
+    database = _Database(view, tables, sql, check, dict.fromkeys(tables, words), (), {}, False)
     try:
         with database.connect(engine) as connection:
             _prepare(engine, connection, sql, bindings)
@@ -267,6 +270,7 @@ class _Database:
         fields: Mapping[str, Sequence[str]],
         marked: Collection[str],
         operators: Mapping[int, str],
+        may_index: bool,
     ) -> None:
         self.tables = dict(zip(spelling.tables_of(tables), tables, strict=True))
         self.declared: dict[str, list[str]] = {}
@@ -278,9 +282,10 @@ class _Database:
         self._marked = marked
         self._spelled = frozenset(spelling.names_in(sql))
         self._operators = operators
+        self._may_index = may_index
         self._virtual: list[VirtualTable] = []
         self._connections = ExitStack()
-        self._scratch: apsw.Connection | None = None
+        self.scratch: apsw.Connection | None = None
 
     @contextmanager
     def connect(self, engine: Any) -> Iterator[apsw.Connection]:
@@ -346,18 +351,17 @@ class _Database:
         if not twins <= {*self._marked}:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
-        table = VirtualTable(
-            self.view, name, fields, self.sql, self._check, self._operators, self._scratch_database
-        )
+        scratch = self._scratch_database if self._may_index else None
+        table = VirtualTable(self.view, name, fields, self.sql, self._check, self._operators, scratch)
         self._virtual.append(table)
         return table.declaration, table
 
     def _scratch_database(self) -> apsw.Connection:
-        if self._scratch is None:
-            self._scratch = self._connections.enter_context(closing(_engine().Connection("")))
-            self._scratch.execute("PRAGMA journal_mode = OFF; BEGIN")
-            self._scratch.set_progress_handler(self._progress, _CHECK_STEPS)
-        return self._scratch
+        if self.scratch is None:
+            self.scratch = self._connections.enter_context(closing(_engine().Connection("")))
+            self.scratch.execute("PRAGMA journal_mode = OFF; BEGIN")
+            self.scratch.set_progress_handler(self._progress, _CHECK_STEPS)
+        return self.scratch
 
     def _progress(self) -> bool:
         self._check()
@@ -438,6 +442,10 @@ def _message(error: Exception) -> str:
     return str(error).removeprefix(f"{type(error).__name__}: ")
 
 
+def _is_of_temporary_file(engine: Any, error: Exception) -> bool:
+    return isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError)
+
+
 def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
     """An error of SQLite as an error of ours, with a remedy."""
     text = _as_written(_message(error))
@@ -456,9 +464,9 @@ def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError
         return TooLarge(_OUT_OF_MEMORY)
     if isinstance(error, engine.TooBigError):
         return TooLarge(f"SQL: {text}")
-    if isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError):
+    if _is_of_temporary_file(engine, error):
         what = f"SQLite can't use its temporary file for this query: {text}"
-        return NeumannError(what, remedy="free disk space in /tmp, or join, sort and group less")
+        return NeumannError(what, remedy="free disk space in /tmp, or sort and group less")
     return BadInput(f"SQL: {text}")
 
 

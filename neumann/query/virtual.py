@@ -57,8 +57,9 @@ class _Constraint(NamedTuple):
 class VirtualTable:
     """A table for one statement, with the fields that the statement may name.
 
-    It takes constraints with these `operators`. `scratch` returns the database for indexes. `watched` are the
-    fixed columns that the statement uses. One moves to `hidden` when a row has a field of its name.
+    It takes constraints with these `operators`. `scratch` returns the database for indexes, if any.
+    `watched` are the fixed columns that the statement uses. One moves to `hidden` when a row has a field of
+    its name.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class VirtualTable:
         sql: str,
         check: Interrupt,
         operators: Mapping[int, str],
-        scratch: Callable[[], apsw.Connection],
+        scratch: Callable[[], apsw.Connection] | None,
     ) -> None:
         self.view = view
         self.name = name
@@ -136,9 +137,9 @@ class VirtualTable:
             info.idxNum = int(info.get_aOrderBy_desc(0))
         return True
 
-    def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex:
+    def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex | None:
         """The index for these equalities. It outlives cursors, because each run of a subquery opens one."""
-        if constraints not in self._indexes:
+        if constraints and self._scratch and constraints not in self._indexes:
             columns = [one.column for one in constraints]
 
             def cells(rows: Columns) -> Iterator[list[SqlValue]]:
@@ -149,7 +150,7 @@ class VirtualTable:
             name = f"t{id(self)}_{len(self._indexes)}"
             collations = [one.collation for one in constraints]
             self._indexes[constraints] = JoinIndex(self._scratch, name, collations, runs, cells)
-        return self._indexes[constraints]
+        return self._indexes.get(constraints)
 
     def watch(self, values: Sequence[bytes | None]) -> None:
         """Look for fields in these values that a watched column hides."""
@@ -217,7 +218,7 @@ class Cursor:
         if points is not None:
             self._runs = _lookups(view, sorted(points, reverse=self._reverse))
         elif low < high:
-            index = self._table.index(tuple(equal)) if equal else None
+            index = self._table.index(tuple(equal))
             if index and index.grow():
                 self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
             else:

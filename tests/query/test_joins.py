@@ -1,5 +1,7 @@
 """What a join costs, in rows read from the store and in values decoded."""
 
+import resource
+
 import pytest
 
 from neumann.errors import BadInput
@@ -110,3 +112,18 @@ def test_a_field_that_using_misses_is_pointed_out(tmp_path):
     missed, meant = (ask(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time"))
     assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
     assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
+
+
+def test_a_join_needs_no_temporary_file(tmp_path):
+    state = State()
+    for n in range(2000):  # more than SQLite's cache holds
+        state.put("t", f"{n:04}", {"n": n, "text": "x" * 1900})
+    view = state.view(tmp_path)
+    sql = "SELECT y.key FROM t x LEFT JOIN t y ON y.n = x.n + 1 WHERE x.key < '0003'"
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        rows = rows_of(view, sql)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert rows == [("0001",), ("0002",), ("0003",)]
