@@ -69,6 +69,9 @@ class _WarnedResult(QueryResult):
 
     warnings: list[str]
 
+    def __repr__(self) -> str:
+        return repr(QueryResult(*self))
+
 
 def warnings_of(result: QueryResult) -> list[str]:
     """What to tell the author of the statement, for a result of `run` in this process."""

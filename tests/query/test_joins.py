@@ -111,6 +111,7 @@ def test_a_field_that_using_misses_is_pointed_out(tmp_path):
     view = state.view(tmp_path)
     missed, meant = (ask(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time"))
     assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
+    assert repr(missed) == repr(meant._replace(rows=[(0,)]))
     assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
 
 
