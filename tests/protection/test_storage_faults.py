@@ -87,7 +87,7 @@ async def test_a_clean_stop_leaves_the_start_of_the_archive_in_the_log(it):
     [host], storage = it.world.hosts, it.world.storage
     await host.stop()
     host.disk, storage.objects = SimDisk(), {}
-    storage.fail("put", "*.wal")
+    storage.fail("put", "*.wal", times=4)
     await host.boot()
     while it.world.leader() is None or not it.keys(".part"):
         await asyncio.sleep(0.01)
