@@ -285,11 +285,13 @@ class SshFiles:
         """Write at the end of a file. The end must be at `offset`; Unavailable if it is elsewhere."""
         name = self._quoted(path)
         # printf is ten times as fast as another ssh, but has no clear message for a full disk.
-        is_short = bool(offset or path.endswith(PART)) and len(data) <= _PRINTED_BYTES_MAX
-        write = f"printf '{''.join(map(_PRINTED.__getitem__, data))}'" if is_short else "cat"
-        measure = f"n=$(wc -c < {name})"
-        checked = f"{write} >> {name} && {measure} && [ $n -eq {offset + len(data)} ]"
-        script = f"{measure} && if [ $n -eq {offset} ]; then {checked}; else (exit {_HAS_MOVED}); fi"
+        is_growing = bool(offset or path.endswith(PART))
+        is_short = is_growing and len(data) <= _PRINTED_BYTES_MAX
+        source = f"printf '{''.join(map(_PRINTED.__getitem__, data))}'" if is_short else "cat"
+        write, measure = f"{source} >> {name}", f"n=$(wc -c < {name})"
+        if is_growing:  # other files are read back
+            write += f" && {measure} && [ $n -eq {offset + len(data)} ]"
+        script = f"{measure} && if [ $n -eq {offset} ]; then {write}; else (exit {_HAS_MOVED}); fi"
         if is_short:
             _, message, status = self._using(self._shells, lambda shell: shell.run(script), ())
         else:

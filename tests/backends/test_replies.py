@@ -303,6 +303,7 @@ FAILURES = {
 }
 SSH_OPERATIONS = OPERATIONS | {
     "append more": (lambda b: b.append("wal/a", NEW, len(OLD)), None, {"wal/a": OLD + NEW}),
+    "append much": (lambda b: b.append("wal/a", NEW * 9999, len(OLD)), None, {"wal/a": OLD + NEW * 9999}),
     "link": (lambda b: b.link("wal/a", "new/c"), None, {"new/c": OLD}),
     "sync": (lambda b: b.sync("wal/a") or b.write("wal/a", OLD) or True, True, {}),
 }
@@ -368,7 +369,7 @@ def test_ssh_reports_each_failure_of_each_program_of_an_operation(shell, name):
     [
         ("append more", "printf", "command printf n"),
         ("append more", "printf", "kill -9 $BASHPID"),
-        ("upload", "cat", "command head -c 1"),
+        ("append much", "cat", "command head -c 1"),
         ("read", "tail", "command printf 012"),
         ("list", "ls", "echo '<html>Back soon</html>'"),
         ("list", "ls", "echo '-rw-r--r-- 1 0 0 10 Jan'"),
