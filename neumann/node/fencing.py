@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from neumann.format.history import History
 from neumann.format.ids import Timeline
+from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
 from neumann.format.times import time_text
 from neumann.node.startup import PeerReport
@@ -87,18 +88,21 @@ def _ended(answers: Mapping[str, PeerReport]) -> set[Timeline]:
 
 
 def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]) -> PeerTimeline | None:
-    """The highest timeline that was created while this one was inactive; None if this one is not fenced."""
-    won = [
-        line
-        for line in others
-        if line.timeline > own.timeline and was_inactive(gaps, line.history.records[-1].time_ns)
-    ]
-    return max(won, default=None)
+    """The highest timeline that was created while this one was inactive; None if this one is not fenced.
+    The restore that forked it from this one counts too: a second restore does not undo a takeover."""
+
+    def has_taken_over(other: History) -> bool:
+        forks = [record for record in other.records if record.parent == own.timeline]
+        return any(was_inactive(gaps, record.time_ns) for record in (*forks, other.records[-1]))
+
+    return max((o for o in others if o.timeline > own.timeline and has_taken_over(o.history)), default=None)
 
 
 def was_inactive(gaps: Sequence[TermGap], at_ns: int) -> bool:
     """Whether the log has no frames of one term clearly on both sides of that time, which the clock of
-    another node has measured."""
+    another node has measured. Only the newest gaps are kept, so nothing proves activity before them."""
+    if len(gaps) >= TERM_GAPS_MAX and at_ns < gaps[0].last_ns:
+        return True
     return any(gap.last_ns - CLOCKS_APART_NS <= at_ns <= gap.first_ns + CLOCKS_APART_NS for gap in gaps)
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
+from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
 from neumann.node import fencing
 from neumann.node.fencing import LIMIT_ROUNDS, Meeting
@@ -104,6 +105,25 @@ def test_a_restore_of_a_restore() -> None:
     second = Leader(2, at("10:05"), [*RESTORED, TermGap(at("10:50"), at("11:20"))])
     third = Leader(3, at("11:00"), [*RESTORED, TermGap(at("10:40"), at("11:01"))])
     assert remaining([first, second, third]) == [3]
+
+
+@pytest.mark.parametrize(("first_restore", "survivor"), [("10:05", 3), ("9:00", 1)])
+def test_a_second_restore_does_not_undo_a_takeover(first_restore: str, survivor: int) -> None:
+    """Bug: an old node that had returned unnoticed fenced the timeline that replaced its successor."""
+    old = Leader(1, 0, terms(("8:00", "10:00"), ("10:10", "14:00")))
+    restored = Leader(3, at("11:00"), [])
+    second = HistoryRecord(Timeline(2, 2), old.history.timeline, 0, 0, 0, 0, at(first_restore), "restore")
+    third = restored.history.records[0]._replace(parent=second.timeline)
+    restored.history = History(CLUSTER, (*old.history.records, second, third))
+    assert remaining([old, restored]) == [survivor]
+
+
+@pytest.mark.parametrize(("restore", "survivor"), [("10:05", 2), ("12:00:15", 1)])
+def test_many_elections_do_not_turn_downtime_into_activity(restore: str, survivor: int) -> None:
+    """Bug: old nodes in a restart loop forgot their downtime, and fenced the restored timeline."""
+    restarts = [(f"11:{minute}", f"11:{minute}:30") for minute in range(2 * TERM_GAPS_MAX)]
+    gaps = terms(("8:00", "10:00"), *restarts[: TERM_GAPS_MAX + 1])[-TERM_GAPS_MAX:]
+    assert remaining([Leader(1, 0, gaps), Leader(2, at(restore), RESTORED)]) == [survivor]
 
 
 def test_three_lines_that_would_each_give_way_to_another() -> None:
