@@ -15,6 +15,7 @@ tests/advice runs these lines, and checks what becomes of the cluster.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from shlex import quote
 from typing import NamedTuple
 
 from neumann.format.history import History
@@ -91,8 +92,8 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
     if own.aside:
         return f"stop {first}; neumann-admin aside-return {own.aside} on {first}; start {first}"
     if repo:
-        tail = f" --include-tail {own.data_dir}/raft/wal" if own.member else ""
-        command = f"neumann-admin wal-replay --repo {repo} --until latest{tail}"
+        tail = f" --include-tail {quote(own.data_dir + '/raft/wal')}" if own.member else ""
+        command = f"neumann-admin wal-replay --repo {quote(repo)} --until latest{tail}"
     else:
         command = "neumann-admin init-cluster --bootstrap" + (" --new-timeline" if own.member else "")
     if (repo or own.member) and own.end != UNKNOWN:

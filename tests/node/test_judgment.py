@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from neumann.node.judgment import Holding, only_here, way_on
 from neumann.node.startup import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
@@ -62,3 +64,8 @@ def test_a_rejoin_names_what_it_costs() -> None:
 
 def test_beside_a_damaged_state_no_empty_cluster_is_advised() -> None:
     assert remedy_elsewhere({"n2": "h:1", "n3": "h:2"}, {"n2": PeerReport("n2")}, "") == ""
+
+
+def test_paths_with_spaces_survive_a_paste_into_a_shell() -> None:
+    steps = way_on({"n1": Holding(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
+    assert {"/my backups", "/my data/raft/wal"} < set(shlex.split(steps))
