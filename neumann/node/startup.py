@@ -502,10 +502,12 @@ def _newest_manifest(disk: Disk, paths: Paths) -> Manifest | None:
     newest = max((names.parse_manifest(name) or (0, 0) for name in disk.list(paths.store)), default=(0, 0))
     if manifest is not None and manifest.point[:2] >= newest:
         return manifest
-    with contextlib.suppress(NeumannError, FileNotFoundError):
+    timeline = None
+    with contextlib.suppress(NeumannError, FileNotFoundError):  # `_unreadable` reports that
         timeline = read_identity(disk, paths).timeline
+    with contextlib.suppress(NeumannError, FileNotFoundError):
         found = [data.manifest for data in adopt.find_data(disk, paths)]
-        return next((one for one in found if one.history.timeline == timeline), manifest)
+        return next((one for one in found if timeline in (None, one.history.timeline)), manifest)
     return manifest
 
 

@@ -49,6 +49,17 @@ def test_open_refuses_and_prints_a_command_that_keeps_every_row(tmp_path, is_pro
         assert count_rows(data, **options) == 6
 
 
+def test_the_command_is_printed_if_the_identity_and_the_store_are_lost_too(tmp_path):
+    data = tmp_path / "data"
+    lose_vote(data)
+    (data / "raft/identity").unlink()
+    shutil.rmtree(data / "store")
+    with pytest.raises(RefusedByState) as refusal:
+        count_rows(data)
+    assert admin(*shlex.split(refusal.value.remedy.partition("neumann-admin ")[2])).returncode == 0
+    assert count_rows(data) == 6
+
+
 def test_init_cluster_drops_the_log_only_for_a_named_snapshot(tmp_path):
     data = tmp_path / "data"
     lose_vote(data)
