@@ -116,6 +116,7 @@ class Formation:
             "votes": replica.raft.floor == (0, 0) if replica is not None else on_disk.votes,
             "whole": on_disk.whole,
             "given_up": _given_up_said(on_disk.given_up) if replica is None else None,
+            "log_alone": replica is None and on_disk.log_alone,
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
         }
 
@@ -280,6 +281,7 @@ def _read_answer(said: Mapping[str, Any], own_id: str) -> PeerReport:
         whole=said.get("whole") is not False,
         given_up=_given_up(said.get("given_up")),
         ended=said.get("ended") is True,
+        log_alone=said.get("log_alone") is True,
     )
 
 

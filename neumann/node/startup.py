@@ -113,8 +113,7 @@ class PeerReport(NamedTuple):
       change is not committed.
     - `spares`: the members that this leader can do without. It still has a majority of voters that are up and
       have caught up.
-    - `end`: (term, index) of its last entry. `votes`, `whole` and `given_up`: as in
-      DiskState.
+    - `end`: (term, index) of its last entry. `votes`, `whole`, `given_up` and `log_alone`: as in DiskState.
     - `ended`: its line has ended for another one, or is about to (node/fencing.py).
     """
 
@@ -138,6 +137,7 @@ class PeerReport(NamedTuple):
     given_up: GivenUp | None = None
     data_dir: str = ""
     ended: bool = False
+    log_alone: bool = False
 
 
 class Decision(NamedTuple):
@@ -372,6 +372,9 @@ def _form(
     if not any(holdings.values()) and on_disk.log_alone:
         refusal = adopt.log_in_the_way(on_disk.data_dir)
         return Decision(Action.REFUSE, refusal.message, refusal.remedy)
+    if not any(holdings.values()) and (logs := [a for _, a in sorted(answers.items()) if a.log_alone]):
+        refusal = adopt.log_in_the_way(logs[0].data_dir)
+        return Decision(Action.WAIT, f"on {logs[0].node_id}, {refusal.message}", f"there, {refusal.remedy}")
     if not any(holdings.values()):
         return _smallest(node_id, everybody, Action.FORM, "no configured node has data")
     listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(holdings.items()))

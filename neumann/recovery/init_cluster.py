@@ -188,7 +188,7 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
             )
         if said["vote"]:
             voting.append(node_id)
-        elif said["data"]:
+        elif said["data"] or said.get("log_alone"):
             holding.append(node_id)
     if voting:
         raise RefusedByState(

@@ -13,6 +13,7 @@ from neumann.errors import RefusedByState, StorageFailed
 from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.recovery import adopt
+from neumann.recovery.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.snapshot.publish import list_published
 from tests.node.nodes import config_of, configs_of, one_node, start, until
@@ -96,6 +97,7 @@ async def test_a_node_with_only_a_log_sets_it_aside_when_it_joins(tmp_path: Path
     old.put("a", 1)
     paths = Paths(second.node.data_dir)
     copy_tree(old.disk, old.paths.wal, paths.wal)
+    await init_cluster(real_env(), InitRequest(first.node.data_dir, "n1", first.node.listen))
     joining = await start(second)
     try:
         async with one_node(first):
