@@ -82,14 +82,15 @@ class Claim:
 
     If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
     never change, so old and new workers can't replace each other's process in a loop. `module` runs the node
-    and reads `request` on standard input; without a module the application only attaches. `uploads`: the node
-    has to stop in order, because it uploads its last writes then. Forked children share the claim of their
-    parent's `open`, and so know its `directory`."""
+    and reads `request` on standard input, followed by whether the store is being opened and not restarted.
+    Without a module the application only attaches. `uploads`: the node has to stop in order, because it
+    uploads its last writes then. Forked children share the claim of their parent's `open`, and so know its
+    `directory`."""
 
     identity: str
     rank: tuple[int, int]
     module: str = ""
-    request: bytes = b""
+    request: tuple[object, ...] = ()
     uploads: bool = False
     directory: _Directory = field(default_factory=_Directory)
 
@@ -306,7 +307,7 @@ class Attachment:
                     pass_fds=(control.fileno(), lock.fileno(), directory),
                     start_new_session=True,  # signals to the application's process group must not reach it
                 ) as process:
-                    process.communicate(self._claim.request)
+                    process.communicate(rpc.pack((*self._claim.request, not self._has_run)))
         return True
 
     def _open_file(self, name: str) -> io.FileIO:

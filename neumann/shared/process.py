@@ -72,7 +72,7 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         if not applications.first_attached.is_set():
             log.error("no application attached within %g s", LINGER_S)
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
-        if restore_if_missing and is_opening:
+        if restore_if_missing and is_opening:  # a restart must not replace it under a running application
             await _unless_stopped(applications, _replace_leftover(config))
         if not await _run(config, applications, heartbeat):
             if not restore_if_missing:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Generator
-from typing import Any, Self, cast
+from typing import Any, Self
 
 from neumann import __version__
 from neumann.client import Client, arguments
@@ -15,7 +15,6 @@ from neumann.env import local
 from neumann.env.attachment import CLOSE_S, READY, STARTING, Attachment, Claim
 from neumann.env.clock import RealClock
 from neumann.errors import NeumannError, Unavailable
-from neumann.format import rpc
 from neumann.format.command import Command
 from neumann.shared.options import NODE_ID, Options
 
@@ -50,7 +49,6 @@ class SharedStore(Client):
         self._attachment = Attachment(self._data_dir, self._claim)
         try:
             await self._started()
-            _mark_opened(self._claim)
             if self._options.wait_s:
                 await self.ready(self._options.wait_s)
         except BaseException:
@@ -165,11 +163,4 @@ def _claim(options: Options) -> Claim:
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
     request = (identity, rank, own.data_dir, own.id, options.settings, options.restore_if_missing)
-    packed = bytearray(rpc.pack((*request, True)))  # the last element: whether the store is being opened
-    return Claim(identity, rank, _PROCESS, cast(bytes, packed), uploads=bool(options.config.backup.protect))
-
-
-def _mark_opened(claim: Claim) -> None:
-    """A node process that is restarted must not replace the directory under the running application."""
-    if claim.request:
-        cast(bytearray, claim.request)[-1:] = rpc.pack(False)
+    return Claim(identity, rank, _PROCESS, request, uploads=bool(options.config.backup.protect))
