@@ -10,6 +10,8 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
+from neumann.env.disk import exists
+
 if TYPE_CHECKING:
     from socket import socket
     from subprocess import Popen
@@ -56,7 +58,7 @@ def _interpreter() -> str:
     if os.path.basename(sys.executable).lower().startswith("python"):
         return sys.executable
     installed = f"{sys.exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
-    return installed if os.path.exists(installed) else sys.executable
+    return installed if exists(installed) else sys.executable
 
 
 async def exit_status(process: Popen[Any]) -> int:
