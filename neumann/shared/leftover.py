@@ -29,6 +29,7 @@ from neumann.recovery.catalog import Catalog
 from neumann.recovery.search import Query, search
 from neumann.recovery.targets import Target, TargetKind
 from neumann.recovery.timelines import NO_FORK, Stretch, has_writes, lineage_of, stretches
+from neumann.snapshot.segment_file import configurations_of
 from neumann.store.manifests import load_newest
 
 log = logging.getLogger(__name__)
@@ -97,11 +98,19 @@ def _sole_member(paths: Paths, node_id: str) -> tuple[Manifest, Catalog] | None:
     elif not state.votes or state.other_voters:
         return None
     manifest, own = load_newest(disk, paths.store), Catalog(disk, "", paths.wal)
-    if manifest is None or len(manifest.configuration.members) > 1:
+    if manifest is None or _has_other_members(manifest, own):
         return None
     if state.given_up is not None and not _never_held_a_row(manifest, own):
         return None
     return (manifest, own) if read_identity(disk, paths).node_id == node_id else None
+
+
+def _has_other_members(manifest: Manifest, own: Catalog) -> bool:
+    """A learner that joined after the last snapshot is only in the log."""
+    configurations = [manifest.configuration]
+    for segment in own.walk(manifest.history.timeline, manifest.point.index + 1):
+        configurations += configurations_of(own.read(segment), segment.path)
+    return len(configurations[-1].members) > 1
 
 
 def _never_held_a_row(manifest: Manifest, own: Catalog) -> bool:

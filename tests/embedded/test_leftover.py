@@ -157,6 +157,17 @@ def test_a_member_of_a_cluster_is_never_compared():
     assert decision("a", "a") is decision("b", "b") is Leftover.KEPT
 
 
+def test_a_learner_that_is_only_in_the_log_is_another_member():
+    settings = cluster_settings("a", "b")
+    with (
+        neumann.sync.open("b", **settings["b"], auto_promote=False, wait_s=0),
+        neumann.sync.open("a", **settings["a"], auto_promote=False, wait_s=0) as db,
+    ):
+        until(lambda: os.path.exists("b/raft/vote"), "the learner has joined")
+        db.index()
+    assert decision("a", "a") is Leftover.KEPT
+
+
 def test_the_restore_and_the_comparison_use_the_key():
     create_key_file("key")
     settings = {"protect": "encrypted", "encryption_key_file": "key"}
