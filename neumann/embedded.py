@@ -79,8 +79,6 @@ class EmbeddedStore(Store):
             finally:
                 self._node = None
                 await end_all(node.stop, self._writes.close)
-            if node.host.directory.error is not None:
-                raise node.host.directory.error
 
     @property
     def node(self) -> Node:

@@ -404,11 +404,10 @@ class Host:
             self.fail(error)
 
     async def _check_directory_at_stop(self) -> None:
-        """A stop must not look clean if the last writes went into deleted files. The loss may also be
-        the cause of another failure."""
-        reported = self.failed.result() if self.failed.done() else None
+        """A stop must not look clean if the last writes went into deleted files. During a handover, nothing
+        waits for `failed` any more."""
         await self._check_directory()
-        if self.directory.error is not None and self.directory.error is not reported:
+        if self.directory.error is not None:
             raise self.directory.error
 
     # --- the end ----------------------------------------------------------------------------------

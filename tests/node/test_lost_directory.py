@@ -67,7 +67,8 @@ async def test_the_node_stops(tmp_path, loss):
     assert node.failed.result().detail == {"lost_directory": str(data)}
     with pytest.raises(Unavailable):
         await node.write(put("after"))
-    await node.stop()
+    with pytest.raises(StorageFailed):
+        await node.stop()
     assert files_in(data).keys() == left
 
 
@@ -80,10 +81,8 @@ async def test_a_replacement_is_not_touched_before_the_next_check(tmp_path, monk
     if step == "snapshot":
         with pytest.raises(neumann.NeumannError):
             await node.snapshot()
+    with pytest.raises(StorageFailed):
         await node.stop()
-    else:
-        with pytest.raises(StorageFailed):
-            await node.stop()
     assert files_in(data) == copy
 
 
@@ -160,4 +159,5 @@ async def test_a_node_locks_a_new_file_for_earlier_releases_or_stops(tmp_path):
     with lock_as_earlier_releases(tmp_path / "taken"):
         (tmp_path / "taken").rename(path)
         assert isinstance(await asyncio.wait_for(node.failed, 20), StorageFailed)
-        await node.stop()
+        with pytest.raises(StorageFailed):
+            await node.stop()
