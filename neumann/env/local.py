@@ -18,7 +18,7 @@ from collections.abc import Iterator
 
 from neumann.errors import ConfigError
 
-RPC, HTTP, CONTROL = "rpc", "http", "control"
+SOCKETS = RPC, HTTP, CONTROL = "rpc", "http", "control"
 NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
 StrPath = str | os.PathLike[str]
 SCHEME = "unix:"

@@ -87,7 +87,7 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     heartbeat.cancel()
     guard.cancel()
     exit_if_replaced()
-    for name in (local.RPC, local.HTTP, local.CONTROL):
+    for name in local.SOCKETS:
         local.remove(data_dir, name)
     await applications.flush_connections()
     daemon.exit_now()
@@ -152,8 +152,21 @@ async def _serve(server: Running, applications: Applications) -> None:
     rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
     server.node.host.spawn(_report_readiness(server.node, applications))
     server.node.host.spawn(serve_admin_socket(server))
+    server.node.host.spawn(_stop_without_sockets(server.node, applications))
     with contextlib.closing(rpc_server):
         await server.until(applications.stop)
+
+
+async def _stop_without_sockets(node: Node, applications: Applications) -> None:
+    """No application could connect any more. Those that are attached start a new node process."""
+    run = local.run_directory(node.paths.root)
+    while not applications.stop.is_set():
+        await asyncio.sleep(_READY_POLL_S)
+        with contextlib.suppress(OSError):  # a failed lookup is not a deletion
+            names = await node.host.io_thread.run(partial(node.env.disk.list, run))
+            if missing := set(local.SOCKETS) - set(names):
+                log.warning("the node process stops: %s/%s was deleted", run, min(missing))
+                applications.stop.set()
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:

@@ -72,3 +72,13 @@ def test_deleted_lock_files_do_not_disturb_a_replacement(tmp_path):
         with neumann.sync.open(tmp_path, shared=True, retain_entries=50_000) as newer:
             newer.put("t", "other", 2)
             assert db.get("t", "other").value == 2
+
+
+def test_deleted_sockets_come_back(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True) as db:
+        db.put("t", "k", 1)
+        for path in tmp_path.glob(".run/*"):
+            path.unlink()
+        with neumann.sync.open(tmp_path, shared=True) as second:
+            second.put("t", "k", second.get("t", "k").value + 1)
+            assert db.get("t", "k").value == 2
