@@ -29,7 +29,7 @@ from typing import Any, TypeVar
 
 from neumann.env import local
 from neumann.env.child import python_command
-from neumann.env.disk import RealDisk
+from neumann.env.disk import RealDisk, exists
 from neumann.env.lock import try_lock, try_lock_directory
 from neumann.errors import NeumannError, RefusedByState, Unavailable, directory_lost
 from neumann.format import rpc
@@ -63,12 +63,15 @@ class _Directory:
     error: NeumannError | None = None
 
     def check(self, path: str) -> None:
-        """Raise if it is gone, which is final. A failed lookup raises OSError, and is not final."""
+        """Raise if it is gone, which is final. A failed lookup raises OSError, and is not final.
+
+        With a journal, the node itself was moving the log, and its next start finishes that."""
         if self.error is None and self.stat is not None:
+            paths = Paths(path)
             try:
                 if not os.path.samestat(self.stat, os.stat(path)):
                     self.error = directory_lost(path, f"{path} was replaced")
-                elif self.has_log and not os.listdir(Paths(path).wal):
+                elif self.has_log and not exists(paths.journal) and not os.listdir(paths.wal):
                     self.error = directory_lost(path, "its log was deleted")
             except (FileNotFoundError, NotADirectoryError) as error:
                 self.error = directory_lost(path, f"{error.filename} was deleted or moved")
@@ -215,7 +218,7 @@ class Attachment:
 
     def _has_log(self) -> bool:
         """A waiting member may have set its state aside to rejoin."""
-        return RealDisk().exists(Paths(self._data_dir).wal)
+        return exists(Paths(self._data_dir).wal)
 
     def _greet(self, *, may_replace: bool) -> Iterator[Any] | None:
         """The messages of the running node process. None if there is none, or it must be replaced."""

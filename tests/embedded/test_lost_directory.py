@@ -6,7 +6,10 @@ import signal
 import pytest
 
 import neumann.sync
+from neumann.env.disk import RealDisk
+from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
+from neumann.format import journal, names
 from tests.embedded.apps import App, node_pid, until
 from tests.node.test_lost_directory import LOSSES, files_in
 
@@ -82,3 +85,16 @@ def test_deleted_sockets_come_back(tmp_path):
         with neumann.sync.open(tmp_path, shared=True) as second:
             second.put("t", "k", second.get("t", "k").value + 1)
             assert db.get("t", "k").value == 2
+
+
+def test_a_node_that_is_killed_while_it_moves_its_log_is_restarted(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True) as db:
+        db.put("t", "k", 1)
+        os.kill(pid := node_pid(tmp_path), signal.SIGSTOP)
+        (tmp_path / names.SCRATCH).mkdir(exist_ok=True)
+        move = f"{names.SCRATCH}/wal", "raft/wal"
+        (tmp_path / move[1]).rename(tmp_path / move[0])
+        install = journal.encode(journal.Journal("install", (), (move,), ()))
+        write_durable(RealDisk(), names.Paths(str(tmp_path)).journal, install)
+        os.kill(pid, signal.SIGKILL)
+        assert db.get("t", "k").value == 1
