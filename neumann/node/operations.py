@@ -257,14 +257,16 @@ async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
         )
     if replica.archiving.archiver.is_held:
         raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
-    if not index:
-        index = await replica.reader.read_index()
-        if replica.config.wal.archive_command:
-            check_leads(replica)
+    is_first, index = not index, index or await replica.reader.read_index()
+    check_leads(replica)
+    # Every step requests the upload, because the previous one may have reached another leader.
+    if replica.config.wal.archive_command:
+        if replica.wal.synced.segment_first <= index:
             replica.duties.propose_marker(seal=True)
             replica.pump()
-        elif replica.protector is not None:
-            replica.protector.hurry(index)
+    elif replica.protector is not None:
+        replica.protector.hurry(index)
+        if is_first:
             await replica.protector.refresh()
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + _PROTECTED_WAIT_S

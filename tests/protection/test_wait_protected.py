@@ -40,3 +40,14 @@ async def test_a_waiting_client_does_not_wait_for_the_upload_interval(it):
     await it.world.write()
     await asyncio.sleep(5)
     assert not it.is_uploaded()
+
+
+@simulated
+async def test_a_leader_that_missed_the_first_step_uploads_at_once(it):
+    await it.start(upload_interval=60.0)
+    leader = it.world.leader()
+    await it.world.write()
+    await asyncio.sleep(5)
+    await it.world.write()
+    assert not it.is_uploaded()
+    assert await steps(leader, {"index": leader.node.replica.raft.last.index}, 2) and it.is_uploaded()
