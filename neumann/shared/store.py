@@ -34,6 +34,7 @@ class SharedStore(Client):
         self._key_file = options.config.backup.encryption_key_file
         self._claim = _claim(options)
         self._attachment: Attachment | None = None
+        self._leaving: Attachment | None = None  # stays set if a `close` is cancelled, for the next one
         self._reattached: dict[Attachment, Attachment] = {}
         self._was_ready = False
 
@@ -70,10 +71,8 @@ class SharedStore(Client):
         """Detach this process. The last one waits until the node has uploaded the tail of its log, handed
         over leadership and released the directory. Without peers, it raises Unavailable if the repository
         still lacks writes; the store is closed then too."""
-        if self._attachment is None:
-            return
         try:
-            if not self._attachment.is_inherited and self._attachment.failure is None:
+            if (attachment := self._attachment) and not attachment.is_inherited and not attachment.failure:
                 await super().close()
                 while (attachment := self._attachment) is not None and attachment.restarts_for_upload:
                     await asyncio.sleep(_POLL_S)
@@ -138,7 +137,8 @@ class SharedStore(Client):
 
     async def _detach(self) -> NeumannError | None:
         """Returns the error with which the node stopped, if any."""
-        attachment, self._attachment = self._attachment, None
+        attachment = self._leaving = self._attachment or self._leaving
+        self._attachment = None
         for contact in list(self._contacts.values()):  # the store may be restored before it is opened again
             contact.session = None
         if attachment is None or attachment.is_inherited:
@@ -151,6 +151,7 @@ class SharedStore(Client):
                     f"the node process of {self._data_dir} has not stopped after {CLOSE_S:g} s"
                 )
             await asyncio.sleep(_POLL_S)
+        self._leaving = None
         return attachment.failure
 
 

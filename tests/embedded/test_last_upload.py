@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 import neumann
 import neumann.sync
 from neumann.errors import Unavailable
@@ -49,19 +51,29 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
             if raised:
                 raise raised
 
+    async def cancelled(name):
+        db = await neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo")
+        await db.wait_protected()
+        Outage(tmp_path / f"{name}-repo")
+        await db.put("t", "k", 1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(db.close(), 0.5)
+        await db.close()
+
     own = KeyError(), KeyError()
     errors = await asyncio.gather(
         asyncio.to_thread(blocking, "a", None),
         never_reachable("b", None),
+        cancelled("e"),
         asyncio.to_thread(blocking, "c", own[0]),
         never_reachable("d", own[1]),
         return_exceptions=True,
     )
-    for name, error in zip("ab", errors[:2], strict=True):
+    for name, error in zip("abe", errors[:3], strict=True):
         assert isinstance(error, Unavailable) and error.detail["data_dir"] == str(tmp_path / name)
         async with neumann.open(tmp_path / name, shared=False) as db:
             assert await db.get("t", "k")
-    assert tuple(errors[2:]) == own and all(error.__notes__ for error in own)
+    assert tuple(errors[3:]) == own and all(error.__notes__ for error in own)
 
 
 async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_path):
