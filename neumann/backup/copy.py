@@ -24,7 +24,7 @@ from neumann.backup.integrity import missing_backup
 from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
-from neumann.backup.repository import BACKUP, CLUSTER, COPY, Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, CLUSTER, COPY, PIN, Backup, RepositoryFiles
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
@@ -58,7 +58,8 @@ class CopyResult(NamedTuple):
     `newest_backup` is the id of the newest backup that both repositories now have, or "". `problems` has an
     error for each backup or log file that is corrupt or incomplete at the source, and was not copied, and for
     each one that is known to be corrupt at the target, and was not replaced. So has a timeline that is
-    retired only at the target, and one whose log has lost its end at the source.
+    retired only at the target, and one whose log has lost its end at the source, and a needed record that
+    could not be read.
     """
 
     location: str
@@ -132,11 +133,12 @@ def copy(
         if progress is not None:
             progress(done, len(work))
     present |= moved.keys() & missing.keys()
-    _copy_records(source, target, present)
+    unreadable = _copy_records(source, target, present)
     log_files = tuple(name for name in moved if name not in missing)
     if log_files and not problems:
         _remove_sealed_parts(target, parts, log_files)
         note_log(target)
+    problems += unreadable
     problems += [corrupt[name] for name in sorted(corrupt.keys() - listed) if names.parse_history(name)]
     problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
     for timeline in sorted((there.retired & here.histories.keys()) - here.retired):
@@ -195,7 +197,8 @@ def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeli
 
 def _lost_at_source(source: RepositoryFiles, listed: list[str], absent: set[str]) -> Iterator[NeumannError]:
     """What the source's records name, and it lacks: wal/ or snapshots/ may be an empty mount point."""
-    yield from (gap for gap in missing_log(source, listed) if "end_of" in gap.detail)
+    gaps = missing_log(source, listed)
+    yield from (gap for gap in gaps if "end_of" in gap.detail or isinstance(gap, Corrupt))
     for name in sorted(absent.intersection(source.record_names(BACKUP))):  # deletion removes the record first
         if not read_losses(source).has(source, error := missing_backup(source, name)):
             yield error
@@ -349,18 +352,24 @@ def _remove_corrupt_tables(target: RepositoryFiles, backup: Backup) -> None:
             target.remove(f"{folder}/{name}")
 
 
-def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: set[str]) -> None:
+def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: set[str]) -> list[Corrupt]:
     """Copy the names and row counts of these backups, and pin them for at least as long as the source
-    does."""
+    does. Returns the errors of the records that could not be read."""
+    unreadable: list[Corrupt] = []
     for kind in (BACKUP, CLUSTER):
-        there = target.records(kind).good
-        for name, record in source.records(kind).good.items():
+        here, there = source.records(kind), target.records(kind).good
+        unreadable += here.unreadable.values()
+        for name, record in here.good.items():
             if (kind == CLUSTER or name in backup_ids) and there.get(name) != record:
                 target.write_record(kind, name, record)
-    pins = inventory.read_pins(target)
-    for name, until_ns in inventory.read_pins(source).items():
-        if name in backup_ids and until_ns > pins.get(name, 0):
+    pins, held = source.records(PIN), target.records(PIN)
+    held_until = inventory.pin_ends(held)
+    for name, until_ns in inventory.pin_ends(pins).items():
+        if error := pins.unreadable.get(name) or held.unreadable.get(name):
+            unreadable.append(error)
+        elif name in backup_ids and until_ns > held_until.get(name, 0):
             write_pin(target, name, until_ns)
+    return unreadable
 
 
 class _Tables:

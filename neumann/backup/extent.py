@@ -22,7 +22,10 @@ def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
     """Remember the log that is there now. An end that was lost stays recorded until a check has reported it,
     and the log `is_checked`."""
     ends = _extents(repository.files.list(f"{repository.location}/{names.WAL}"))
-    known: _Extents = {} if is_checked else repository.read_cache(LOG, EXTENT)
+    try:
+        known: _Extents = {} if is_checked else repository.read_unless_corrupt(LOG, EXTENT)
+    except Corrupt:  # it may name a lost end, so it stays. Checks and copies report it, and backups go on.
+        return
     for timeline, recorded in known.items():
         both = [*recorded, *ends.get(timeline, ())]
         ends[timeline] = [min(both), max(both)]
@@ -31,17 +34,13 @@ def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
 
 def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
     """Whether the repository is known to have had log of this timeline."""
-    return str(timeline) in repository.read_cache(LOG, EXTENT)
+    return str(timeline) in repository.read_unless_corrupt(LOG, EXTENT)
 
 
 def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collection[str]) -> None:
     """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
     before is still missing."""
-    try:
-        known: _Extents = repository.read_record(LOG, EXTENT)
-    except Corrupt:  # if it became readable again, it would name the deleted segments
-        repository.remove_record(LOG, EXTENT)
-        return
+    known: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
     left, ends = _extents(listed, going), {}
     for timeline, (first, last) in known.items():
         if timeline in left:
@@ -53,9 +52,13 @@ def forget_log(repository: RepositoryFiles, listed: Sequence[str], going: Collec
         repository.write_record(LOG, EXTENT, ends)
 
 
-def missing_log(repository: RepositoryFiles, listed: Sequence[str]) -> list[ArchiveGap]:
-    """An error for each end of a log that was lost since `note_log`. `listed` has the names in wal/."""
-    recorded = repository.read_cache(LOG, EXTENT)
+def missing_log(repository: RepositoryFiles, listed: Sequence[str]) -> list[ArchiveGap | Corrupt]:
+    """An error for each end of a log that was lost since `note_log`, or one for an unreadable record.
+    `listed` has the names in wal/."""
+    try:
+        recorded = repository.read_unless_corrupt(LOG, EXTENT)
+    except Corrupt as error:
+        return [error]
     where = f"{repository.location}/{names.WAL}"
     if not any(_lost_ends(where, recorded, _extents(listed))):
         return []

@@ -13,7 +13,7 @@ from neumann.backup.checks import Check, read_checks, verified
 from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
-from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
@@ -174,8 +174,13 @@ def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
 
 
 def read_pins(repository: RepositoryFiles) -> dict[str, int]:
-    """When each pin ends, by backup id. A corrupt pin holds forever."""
-    good, corrupt = repository.records(PIN)
+    """When each pin ends, by backup id."""
+    return pin_ends(repository.records(PIN))
+
+
+def pin_ends(records: Records) -> dict[str, int]:
+    """The same for these records. A corrupt pin holds forever."""
+    good, corrupt = records
     pins = {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in good.items()}
     return pins | dict.fromkeys(corrupt, FOREVER_NS)
 

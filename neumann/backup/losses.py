@@ -54,8 +54,8 @@ class Losses(NamedTuple):
 
 
 def read_losses(repository: RepositoryFiles) -> Losses:
-    """The record, which is empty for a repository without losses."""
-    record = repository.read_cache(LOG, _NAME)
+    """The record, which is empty for a repository without losses. Corrupt if it is unreadable."""
+    record = repository.read_unless_corrupt(LOG, _NAME)
     messages = record.get("errors", ())
     losses = [Loss(**one) for one in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
     known = {loss: message for loss, message in zip(losses, messages, strict=True) if loss is not None}

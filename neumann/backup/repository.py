@@ -26,10 +26,10 @@ names. `backup-create` reads the `condemned` records after its manifest is visib
 that is marked or gone into the backup's own directory. A `begun` record older than a day was left by a killed
 writer. Call `forget_log` before deleting log files.
 
-**Corruption.** Each record contains its own name and a checksum. A corrupt or unreadable record never stops a
-backup and never counts as absent: a pin holds forever, a check has failed, and a `begun` or `condemned`
-record suspends deletion and the reuse of table files until an operator removes it. `log/`, `copy/` and
-`cluster/` are caches, which their next writer replaces.
+**Corruption.** Each record contains its own name and a checksum. A corrupt or unreadable record never counts
+as absent: a pin holds forever, a check has failed, and a `begun` or `condemned` record suspends deletion and
+the reuse of table files until an operator removes it. The next writer replaces a corrupt record in `log/`,
+`copy/` or `cluster/`. An unreadable one may be intact, so whatever needs its content fails.
 """
 
 from __future__ import annotations
@@ -105,6 +105,16 @@ class Records(NamedTuple):
     good: dict[str, dict[str, Any]]
     corrupt: dict[str, Corrupt]
 
+    @property
+    def unreadable(self) -> dict[str, Corrupt]:
+        """Those of `corrupt` that could not be read."""
+        return {name: error for name, error in self.corrupt.items() if is_unreadable(error)}
+
+
+def is_unreadable(error: Corrupt) -> bool:
+    """Whether this is the error of a record that could not be read, and may be intact."""
+    return "errno" in error.detail
+
 
 class Marked(NamedTuple):
     """The paths that are marked for deletion. `is_certain` is false if a corrupt record may hide others."""
@@ -172,13 +182,16 @@ class RepositoryFiles:
 
     def find(self, wanted: str, listed: list[Backup] | None = None) -> Backup:
         """The backup with this id or name; `latest` is the newest complete one whose timeline is not retired.
-        Raises NotFound if there is none."""
+        Raises NotFound if there is none, and Corrupt if an unreadable record may have that name."""
         if not wanted:  # the name of every unnamed backup, and the value of an unset shell variable
             raise BadInput("the id or name of the backup is empty", remedy="neumann-admin backup-list")
         found = self.backups() if listed is None else listed
         for backup in found:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and self._may_be_latest(backup)):
                 return backup
+        if wanted != "latest" and not names.parse_snapshot(wanted):
+            for error in self.records(BACKUP).unreadable.values():
+                raise error
         known = ", ".join(backup.id for backup in found[:5]) or "none"
         raise NotFound(f"{self.location} has no backup {wanted}", remedy=f"it has: {known}")
 
@@ -250,6 +263,15 @@ class RepositoryFiles:
         except Corrupt:
             return {}
 
+    def read_unless_corrupt(self, kind: str, name: str) -> dict[str, Any]:
+        """Like `read_cache`, for evidence of a loss: raises Corrupt if the record could not be read."""
+        try:
+            return self.read_record(kind, name)
+        except Corrupt as error:
+            if is_unreadable(error):
+                raise
+            return {}
+
     def _read_record(self, kind: str, name: str) -> dict[str, Any] | None:
         path = f"{RECORDS}/{kind}/{name}{_SUFFIX}"
         where = f"{self.location}/{path}"
@@ -267,7 +289,9 @@ class RepositoryFiles:
                 raise
             remedy = "make it readable for the user of the service, or delete it"
             text = f"cannot read {where}: {error.strerror}"
-            raise Corrupt(text, remedy=remedy, detail={"file_kind": "record"}) from error
+            raise Corrupt(
+                text, remedy=remedy, detail={"file_kind": "record", "errno": error.errno}
+            ) from error
 
     def write_record(self, kind: str, name: str, body: Mapping[str, Any]) -> None:
         """Write or replace a record, durably. `body` fits into JSON."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from neumann.backup.known_log import known_segments, open_log
-from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, Backup, RepositoryFiles
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
@@ -82,8 +82,9 @@ def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Req
 
 def _means_backup(repository: RepositoryFiles, name: str) -> bool:
     """A restore point of the same name has precedence, as it had before backups were targets."""
-    backups = repository.backups(with_records=names.parse_snapshot(name) is None)
-    if not name or all(name not in (backup.id, backup.name) for backup in backups):
+    is_name = names.parse_snapshot(name) is None
+    is_known = any(name in (backup.id, backup.name) for backup in repository.backups(with_records=is_name))
+    if not name or not (is_known or (is_name and repository.records(BACKUP).unreadable)):
         return False
     catalog = open_log(repository)
     return all(point != name for _, point, _, _ in restore_points(catalog, catalog.files))

@@ -254,6 +254,9 @@ def _check_log(
                 recoverable(files, source, cluster.archived, log.catalog)
     latest = str(log.latest.timeline) if log.latest is not None else None
     for problem in integrity.check_log_files(repository, log.catalog) if repository is not None else ():
+        if problem.detail.get("file_kind") == "record":  # no restore needs it
+            problems += [] if problem.message in (one.message for one in report.problems) else [problem]
+            continue
         problems.append(problem)
         if not losses.is_loss(problem) or problem.detail.get("end_of", "") == latest:
             failures.append(problem)

@@ -228,7 +228,10 @@ class _Probe:
         # The same holds if a later check of that backup passed without reading the log.
         failed = {check.backup for check in found.checks.values() if check.error}
         needs_losses = found.base is not None and found.base.backup in {"", *failed}
-        lost = read_losses(self._repository).segments if needs_losses else []
+        try:
+            lost = read_losses(self._repository).segments if needs_losses else []
+        except Corrupt:  # a failed probe would stop the backup that repairs this, and every check reports it
+            lost = []
         reported = [name for one in lost for name in (one, one + names.PART) if name in own]
         for name in reported:
             self._remember(f"reported {name}", [])

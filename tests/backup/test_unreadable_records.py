@@ -1,0 +1,104 @@
+"""A record that stays unreadable is neither absent nor corrupt: it is kept, and what needs it fails."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+
+import pytest
+
+from neumann import Repository
+from neumann.backup import extent, inventory, losses, manage, verify
+from neumann.backup.checks import read_checks
+from neumann.backup.copy import copy
+from neumann.backup.policy import DAY_NS
+from neumann.backup.repository import BACKUP, RepositoryFiles
+from neumann.errors import Corrupt
+from tests.backup.months import Months
+from tests.recovery.world import T0, segment_files
+
+
+@pytest.fixture
+def months(tmp_path):
+    made = Months(tmp_path / "cluster")
+    made.pass_days(2)
+    assert Repository(made.path).verify().ok
+    (tmp_path / "second").mkdir()
+    return made
+
+
+@pytest.fixture(params=[errno.EIO, errno.EACCES])
+def unreadable(request, monkeypatch):
+    """File modes would not stop root."""
+    read = RepositoryFiles.read
+
+    @contextlib.contextmanager
+    def during(prefix):
+        def failing(repository, path):
+            if f"{repository.location}/{path}".startswith(str(prefix)):
+                raise OSError(request.param, os.strerror(request.param))
+            return read(repository, path)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RepositoryFiles, "read", failing)
+            yield
+
+    return during
+
+
+def copy_of(months, tmp_path):
+    return copy(months.repository(), months.repository(tmp_path / "second"), lambda: T0)
+
+
+def test_an_unreadable_extent_hides_no_lost_end(months, tmp_path, unreadable):
+    repository = months.repository()
+    timeline = repository.find("latest").manifest.history.timeline
+    with unreadable(months.path / "records/log/extent"):
+        for scope in (verify.LOG, verify.QUICK):
+            assert [type(one) for one in verify.verify(repository, scope).problems] == [Corrupt]
+        assert not verify.verify(repository, verify.QUICK._replace(backup="latest")).failures
+        assert not copy_of(months, tmp_path).ok
+        segment_files(f"{months.path}/wal")[-1].unlink()
+        extent.note_log(repository)
+        for call in (
+            lambda: extent.had_log(repository, timeline),
+            lambda: extent.forget_log(repository, [], []),
+        ):
+            with pytest.raises(Corrupt):
+                call()
+    assert extent.missing_log(repository, repository.files.list(f"{months.path}/wal"))
+    assert not [check for check in read_checks(repository) if check.error]
+
+
+@pytest.mark.parametrize("records", ["source backup", "source pin", "target pin"])
+def test_a_copy_fails_until_it_can_read_names_and_pins(months, tmp_path, unreadable, records):
+    source, target = months.repository(), months.repository(tmp_path / "second")
+    backup = manage.pin(source, "latest", T0 + DAY_NS).id
+    assert copy_of(months, tmp_path).ok
+    manage.pin(source, backup, T0 + 9 * DAY_NS)
+    source.write_record(BACKUP, backup, {"name": "nightly"})
+    side, kind = records.split()
+    with unreadable(f"{(source if side == 'source' else target).location}/records/{kind}/{backup}"):
+        assert [type(one) for one in copy_of(months, tmp_path).problems] == [Corrupt]
+    assert copy_of(months, tmp_path).ok
+    assert target.find("nightly").id == backup
+    assert inventory.read_pins(target) == inventory.read_pins(source)
+
+
+def test_a_name_in_an_unreadable_record_is_not_missing(months, tmp_path, unreadable):
+    repository = months.repository()
+    repository.write_record(BACKUP, repository.find("latest").id, {"name": "nightly"})
+    with unreadable(months.path / "records/backup"):
+        with pytest.raises(Corrupt):
+            Repository(months.path).pin("nightly")
+        with pytest.raises(Corrupt):
+            Repository(months.path).restore(tmp_path / "named", until_name="nightly")
+        assert Repository(months.path).restore(tmp_path / "latest", until="latest").rows
+
+
+def test_expiry_does_not_rely_on_a_backup_whose_loss_is_in_an_unreadable_record(months, unreadable):
+    repository = months.repository()
+    losses.record_losses(repository, [], [repository.find("latest").id], replace=True)
+    with unreadable(months.path / "records/log/losses"), pytest.raises(Corrupt):
+        Repository(months.path).expire(confirm=True)
