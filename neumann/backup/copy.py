@@ -89,7 +89,7 @@ def copy(
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
     recorded, backups = source.record_names(BACKUP), source.backups()
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
-    parts = {name: source.read(f"{names.WAL}/{name}") for name in _log(source) if names.parse_part(name)}
+    parts = {name: _read_part(source, name) for name in _log(source) if names.parse_part(name)}
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
@@ -214,6 +214,14 @@ def _has_expired(source: RepositoryFiles, name: str) -> bool:
 
 def _log(repository: RepositoryFiles) -> list[str]:
     return repository.files.list(f"{repository.location}/{names.WAL}")
+
+
+def _read_part(repository: RepositoryFiles, name: str) -> bytes | None:
+    """By its listed size: a part that is cut short on the way would look complete. None if it is gone."""
+    try:
+        return read_file(repository.files, f"{repository.location}/{names.WAL}/{name}")
+    except FileNotFoundError:
+        return None
 
 
 def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:

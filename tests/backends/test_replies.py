@@ -19,11 +19,14 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import botocore.endpoint
 import pytest
 
+from neumann import Repository
 from neumann.backends import s3, ssh
 from neumann.backends.base import Stored
 from neumann.backends.sftp import Sftp
+from neumann.env.files import read_file
 from neumann.errors import AccessDenied, Unavailable
 from tests import distant
+from tests.faults.test_one_failed_call import history
 from tests.protection.losses import environment
 
 OLD, NEW = b"0123456789", b"new"
@@ -280,6 +283,24 @@ def test_s3_notices_a_short_body_whose_length_was_adjusted(store, dropped):
 
     store.reset(fault)
     assert not check(OPERATIONS["open"], store.backend, lambda: store.objects, Unavailable)
+
+
+def test_a_copy_takes_no_short_body_for_a_whole_part(store, tmp_path):
+    def fault(number, request):
+        if request.command == "GET" and request.key.endswith(".part") and not shortened:
+            status, headers, body = request.reply()
+            shortened.append(request.key)
+            headers.pop("Content-Range", None)
+            return status, headers, body[:-1]
+
+    disk, shortened = history()[0], []
+    store.reset(fault)
+    store.objects = {
+        f"wal/{name}": read_file(disk, f"/old/repo/wal/{name}") for name in disk.list("/old/repo/wal")
+    }
+    with pytest.raises(Unavailable):
+        Repository(store.backend.location).copy_to(tmp_path)
+    assert shortened
 
 
 @pytest.mark.parametrize("reply", [REPLIES["bare 404"], (302, HTML | {"Location": "/login"}, PAGE)])
