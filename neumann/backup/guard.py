@@ -8,17 +8,21 @@ from shlex import quote
 from typing import Any, Protocol
 
 from neumann.backends.base import Backend
+from neumann.backends.router import Backends
 from neumann.backup.create import check_owner
 from neumann.backup.extent import had_log
 from neumann.backup.known_log import open_log
 from neumann.backup.repository import RepositoryFiles
-from neumann.errors import RefusedByState, WrongHistory, WrongKey
+from neumann.errors import NeumannError, RefusedByState, WrongHistory, WrongKey
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.recovery.catalog import Catalog
 from neumann.recovery.contradiction import contradiction
+
+_EMBEDDED_ID = "embedded"
+"""The default id of an embedded node, which is all that identifies one of 0.3.0."""
 
 
 def lost_history(location: str, timeline: Timeline) -> RefusedByState:
@@ -70,20 +74,33 @@ def admit(
 
 
 def refuse_clear_text(
-    backend: Backend, folder: str, status: Mapping[str, Any], *, init: bool = False
+    backends: Backends, target: Backend, folder: str, status: Mapping[str, Any], *, is_local: bool = False
 ) -> None:
     """For a writer that has no key and did not ask for clear text: WrongKey if the node with this `status`
-    has a key. A destination that already has unencrypted files in `folder` stays usable, unless the node
-    protects itself there. A node of 0.3.0 does not report its key, which only stops `init` there."""
-    protect = (status.get("archive", {}).get("protect") or {}).get("place")
-    is_own = backend.location in (protect, f"{protect}/{names.WAL}")
-    is_refused = status.get("encryption_key_file", is_own and init)
-    if is_refused and (is_own or not backend.list(folder, limit=1)):
-        has = "has" if "encryption_key_file" in status else "may have"
+    has a key, and protects itself at `target`. For an embedded node also if `folder` there is still empty:
+    its key is in no configuration file. `is_local` says that the node was reached through its directory."""
+    protect = (status.get("archive", {}).get("protect") or {}).get("place", "")
+    is_own = protect and target.location in (protect, f"{protect}/{names.WAL}")
+    is_embedded = status.get("is_embedded", is_local or status.get("served_by") == _EMBEDDED_ID)
+    if (key_file := status.get("encryption_key_file")) is None:  # a node of 0.3.0
+        may_have_key = is_embedded and protect and not _shows_clear_text(backends, protect)
+    else:
+        may_have_key = key_file
+    if may_have_key and (is_own or (is_embedded and not target.list(folder, limit=1))):
+        has = "has" if key_file else "may have"
         raise WrongKey(
-            f"refusing to write clear text to {backend.location}: the node {has} an encryption key",
+            f"refusing to write clear text to {target.location}: the node {has} an encryption key",
             remedy="give --encryption-key-file FILE (in Python, encryption_key_file=), or '' for clear text",
         )
+
+
+def _shows_clear_text(backends: Backends, location: str) -> bool:
+    """Whether this repository is known to be unencrypted. This machine may have no access to it."""
+    try:
+        listed = backends.backend(location).list()
+    except (NeumannError, OSError):
+        return False
+    return names.ENCRYPTED not in listed and not listed.keys().isdisjoint([names.WAL, names.SNAPSHOTS])
 
 
 def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:

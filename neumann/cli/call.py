@@ -141,10 +141,15 @@ class Call:
         """Whether there is no key, although nobody has asked for clear text."""
         return self.key_option is None and not self.key_file
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the node is an embedded one that runs in --data-dir."""
+        return self.admin is None and self.node_dir is not None and _is_shared(self.node_dir)
+
     def _embedded_key_file(self) -> str:
         """Commands that write a node's rows also call `refuse_clear_text`, so the others can go on without
         a reply."""
-        if self.admin is not None or self.node_dir is None or not _is_shared(self.node_dir):
+        if not self.is_local:
             return ""
         try:
             key_file = self.node.get("/admin/status").body.get("encryption_key_file")

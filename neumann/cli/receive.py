@@ -51,7 +51,7 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
         target = files.archive(resolve_location(dest), call.key_file)
         target.probe(repair=True)
         if call.lacks_key:
-            refuse_clear_text(target, "", cluster)
+            refuse_clear_text(files, target, "", cluster, is_local=call.is_local)
         if call.key_file:
             target.make_directory()
         asyncio.run(_receive(call, addresses, target, status_interval, once))

@@ -149,7 +149,7 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
         importlib.import_module("neumann.server.admin")
     for line in security.careless(config):
         log.warning("%s", line)
-    async with running(config, bootstrap=bootstrap, settings=source) as server:
+    async with running(config, bootstrap=bootstrap, settings=source, is_embedded=False) as server:
         daemon.on_reload_signal(server.reload.on_sighup)
         if reload_wanted.is_set():
             server.reload.on_sighup()

@@ -33,7 +33,8 @@ async def back_up(
     def work() -> BackupResult:
         with opened(location, absolute_path(key_file) if key_file else "") as (env, files):
             if key_file is None:
-                refuse_clear_text(files.backend, SNAPSHOTS, bridge.wait(lambda: operation("status", {})))
+                status = bridge.wait(lambda: operation("status", {}))
+                refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)
             return take_backup(files, cluster, env.clock, name=name, progress=progress)
 
     return await bridge.run(work)

@@ -49,6 +49,7 @@ async def running(
     *,
     bootstrap: bool = False,
     settings: Settings | None = None,
+    is_embedded: bool = True,
 ) -> AsyncIterator[Running]:
     """Start the node, its servers and its protection, and stop them in reverse order.
 
@@ -71,6 +72,7 @@ async def running(
         node = await Node.start(config, real_env(guard.tls), bootstrap=bootstrap)
         stack.push_async_callback(node.stop)
         watch_callbacks(node)
+        node.admin.status_parts.append(lambda: {"is_embedded": is_embedded})
         Protection(node).start()
         rpc_server = rpc.RpcServer(node, guard)
         stack.push_async_callback(rpc_server.close)

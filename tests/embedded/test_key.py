@@ -6,8 +6,8 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
-from neumann.backends.directory import DirectoryBackend
 from neumann.backends.keys import create_key_file
+from neumann.backends.router import Backends
 from neumann.backup.guard import refuse_clear_text
 from neumann.env.disk import RealDisk
 from neumann.errors import WrongKey
@@ -57,9 +57,27 @@ def test_no_client_writes_clear_text_unless_it_is_asked_to(tmp_path, monkeypatch
         assert names_in(repo) == ["encrypted"]
 
 
-def test_a_node_that_does_not_report_its_key_stops_only_init(tmp_path):
-    backend = DirectoryBackend(RealDisk(), str(tmp_path))
-    status = {"archive": {"protect": {"place": str(tmp_path)}}}
-    refuse_clear_text(backend, "snapshots", status)
-    with pytest.raises(WrongKey):
-        refuse_clear_text(backend, "snapshots", status, init=True)
+def is_refused(target, protect, *, is_local=False, **status):
+    backends = Backends(RealDisk())
+    status["archive"] = {"protect": {"place": str(protect)}}
+    try:
+        refuse_clear_text(backends, backends.backend(str(target)), "snapshots", status, is_local=is_local)
+    except WrongKey:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("content", ["wal", "encrypted", "lost+found"])
+def test_the_repository_of_a_released_node_shows_whether_it_has_a_key(tmp_path, content):
+    own, new = tmp_path / "own", tmp_path / "new"
+    (own / content).mkdir(parents=True)
+    for target in (own, new):
+        assert is_refused(target, own, served_by="embedded") == (content != "wal")
+        assert is_refused(target, own, served_by="n1", is_local=True) == (content != "wal")
+        assert not is_refused(target, own, served_by="n1")
+
+
+def test_a_server_with_a_key_refuses_clear_text_only_in_its_own_repository(tmp_path):
+    server = {"is_embedded": False, "encryption_key_file": "/key", "served_by": "embedded"}
+    assert is_refused(tmp_path / "own", tmp_path / "own", **server)
+    assert not is_refused(tmp_path / "new", tmp_path / "own", **server)

@@ -50,7 +50,8 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         output.progress("copying", quiet=call.quiet, in_bytes=True) as progress,
     ):
         if call.lacks_key:
-            refuse_clear_text(repository.backend, SNAPSHOTS, call.node.get("/admin/status").body, init=init)
+            status = call.node.get("/admin/status").body
+            refuse_clear_text(repository.files, repository.backend, SNAPSHOTS, status, is_local=call.is_local)
         cluster = RemoteCluster(partial(_over_http, call.node))
         done = take_backup(
             repository, cluster, RealClock(), name=name, init=init, config=call.config, progress=progress
