@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry, missing
 from neumann.backup.guard import lost_history
-from neumann.errors import Corrupt, WrongHistory
+from neumann.errors import Corrupt, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.frame import FrameHeader
@@ -89,6 +89,10 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
             owner = history_format.decode(stored.data, backend.path(key)).cluster_id
             raise _other_cluster(backend, owner)
     except Corrupt:
+        try:  # `backup-create --init` may have made a new data key. Nobody could read what the old one seals.
+            backend.probe(repair=True)
+        except Corrupt as error:  # the next attempt has the new key
+            raise Unavailable(error.message, remedy=error.remedy) from error
         backend.write(key, data)
         return True
     if (found := _owner(backend)) and found != history.cluster_id:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 import neumann.sync
@@ -10,10 +12,13 @@ from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.backup.guard import refuse_clear_text
 from neumann.env.disk import RealDisk
-from neumann.errors import WrongKey
+from neumann.errors import Unavailable, WrongKey
+from neumann.protection.log_files import ensure_history
 from tests.cli.conftest import run_admin
 from tests.embedded.apps import until
 from tests.ports import free_ports
+from tests.recovery.world import Cluster
+from tests.sim.disk import SimDisk
 
 
 def names_in(directory):
@@ -55,6 +60,30 @@ def test_no_client_writes_clear_text_unless_it_is_asked_to(tmp_path, monkeypatch
         assert admin("backup-create", "--init", "--repo", repo, *remote) == WrongKey.exit_code
         assert admin("backup-create", "--init", "--repo", repo, *local) == 0
         assert names_in(repo) == ["encrypted"]
+        db.put("t", "later", 2)
+    with Repository(repo, encryption_key_file=key).open_at(until="latest") as past:
+        assert past.get("t", "later").value == 2
+
+
+def test_a_leader_stops_using_a_data_key_that_was_replaced(tmp_path):
+    repo, key = tmp_path / "repo", f"{tmp_path}/key"
+    repo.mkdir()
+    create_key_file(key)
+    history = Cluster.fresh(SimDisk(), "/n1").manifest.history
+
+    def start():
+        backend = Backends(RealDisk()).repository(str(repo), key)
+        ensure_history(backend, history, is_new=True)
+        return backend
+
+    leader = start()
+    shutil.rmtree(repo / "encrypted")
+    command = start()
+    with pytest.raises(Unavailable):
+        ensure_history(leader, history)
+    assert not ensure_history(leader, history)
+    leader.write("wal/later", b"log")
+    assert command.read("wal/later").data == b"log"
 
 
 def is_refused(target, protect, *, is_local=False, **status):
