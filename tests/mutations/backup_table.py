@@ -38,8 +38,8 @@ BUGS = (
     Bug(
         "a longer pin is not copied",
         COPY,
-        "until_ns > pins.get(name, 0)",
-        "name not in pins",
+        "until_ns > held_until.get(name, 0)",
+        "name not in held_until",
         EDGES + "test_a_copy_extends_a_pin",
     ),
     Bug(
