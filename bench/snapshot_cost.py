@@ -14,7 +14,7 @@ from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, Stage
 from neumann.client import Put
 from neumann.config import Config
-from neumann.embedded import NODE_ID, EmbeddedStore
+from neumann.embedded.in_process import NODE_ID, EmbeddedStore
 
 _SIZES = (10_000, 100_000, 1_000_000)
 _LARGE = 10_000_000

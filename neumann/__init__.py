@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from neumann.client import Change, Check, Client, Delete, Extend, Put, Row, Store
-    from neumann.embedded import EmbeddedStore
+    from neumann.embedded.in_process import EmbeddedStore
+    from neumann.embedded.shared import SharedStore
     from neumann.env.local import StrPath
     from neumann.errors import NeumannError
     from neumann.format.status import ProtectionStatus, Status
     from neumann.query.statement import QueryResult
     from neumann.repository import Repository
-    from neumann.shared.store import SharedStore
 
 __version__ = "0.3.0"
 
@@ -53,11 +53,11 @@ _HOMES = {
     **dict.fromkeys(
         ("Change", "Check", "Client", "Delete", "Extend", "Put", "Row", "Store"), "neumann.client"
     ),
-    "EmbeddedStore": "neumann.embedded",
+    "EmbeddedStore": "neumann.embedded.in_process",
     "NeumannError": "neumann.errors",
     **dict.fromkeys(("ProtectionStatus", "Status"), "neumann.format.status"),
     "QueryResult": "neumann.query.statement",
-    "SharedStore": "neumann.shared.store",
+    "SharedStore": "neumann.embedded.shared",
     "Repository": "neumann.repository",
 }
 """Name -> module, which is loaded at first use: a tool that needs no node or no client starts in half the
@@ -112,8 +112,8 @@ def open(
         raise NeumannError(
             "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
         )
+    from neumann.embedded.options import options_of
     from neumann.env import local
-    from neumann.shared.options import options_of
 
     named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
     options = options_of(
@@ -128,10 +128,10 @@ def open(
     data_dir = options.config.node.data_dir
     may_attach = shared is None and not options.settings  # as a script does, beside a running service
     if options.is_shared or (may_attach and local.socket_address(data_dir)):
-        from neumann.shared.store import SharedStore
+        from neumann.embedded.shared import SharedStore
 
         return SharedStore(options)
-    from neumann.embedded import EmbeddedStore
+    from neumann.embedded.in_process import EmbeddedStore
 
     return EmbeddedStore(data_dir, options.config, options.timeout_s)
 

@@ -17,15 +17,15 @@ from neumann.format.names import Paths
 from neumann.progress import Progress
 from neumann.query import statement
 from neumann.query.statement import Params, QueryResult
-from neumann.recovery.adopt import read_identity
-from neumann.recovery.plan import Plan
-from neumann.recovery.restore import replay_into
+from neumann.restore.adopt import read_identity
+from neumann.restore.execute import replay_into
+from neumann.restore.plan import Plan
 from neumann.snapshot.publish import newest_complete, open_published
 from neumann.snapshot.verify import open_view
 from neumann.store.cache import BlockCache
 from neumann.store.manifests import load_newest
 from neumann.store.view import View, scan_range
-from neumann.transfer.sources import ViewSource
+from neumann.tools.export_sources import ViewSource
 
 _ATTEMPTS = 3
 

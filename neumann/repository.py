@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Literal
 
+from neumann.archive.targets import Target, parse_target, parse_time
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.access import opened
@@ -19,10 +20,9 @@ from neumann.errors import BadInput
 from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.recovery.adopt import read_identity
-from neumann.recovery.plan import Request
-from neumann.recovery.restore import carry_out
-from neumann.recovery.targets import Target, parse_target, parse_time
+from neumann.restore.adopt import read_identity
+from neumann.restore.execute import carry_out
+from neumann.restore.plan import Request
 
 if TYPE_CHECKING:
     from neumann.past import PastState

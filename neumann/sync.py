@@ -33,7 +33,7 @@ from neumann.format import command
 from neumann.machine.outcome import index_of
 
 if TYPE_CHECKING:
-    from neumann.embedded import EmbeddedStore
+    from neumann.embedded.in_process import EmbeddedStore
     from neumann.env.local import StrPath
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]

@@ -41,8 +41,8 @@ from neumann.format.status import (
 )
 from neumann.node.inputs import Input
 from neumann.past import PastState
-from neumann.recovery.path import Window
 from neumann.repository import RestoreResult
+from neumann.restore.path import Window
 from neumann.server import kv, query
 from neumann.server.access import ANYBODY
 from neumann.server.admin import HANDLERS

@@ -29,16 +29,16 @@ LAYERS = (
     ("sync",),
     ("__init__",),
     ("shared",),
-    ("embedded", "repository"),
+    ("embedded",),
+    ("repository",),
     ("past",),
     ("server", "client"),
     ("protection",),
     ("node",),
     ("replica",),
-    ("upkeep",),
-    ("query", "checks", "transfer"),
+    ("query", "tools"),
     ("backup",),
-    ("recovery",),
+    ("restore",),
     ("archive",),
     ("snapshot",),
     ("store", "wal"),
@@ -51,7 +51,8 @@ LAYERS = (
     ("errors", "progress"),
 )
 PURE = ("machine", "raft", "format")
-DOORS = ("env", "backends", "cli", "__main__")  # these alone touch the operating system
+# These alone touch the operating system. The simulation replaces the first two, and does not run the others.
+DOORS = ("env", "backends", "cli", "__main__", "server", "embedded", "tools")
 
 OS_IMPORTS = re.compile(
     r"(concurrent|ctypes|fcntl|glob|mmap|multiprocessing|os|platform|pty|pwd|random|resource|secrets"
@@ -293,7 +294,7 @@ def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list
     for module in modules:
         constants = {str(node.value) for node in module.nodes if isinstance(node, ast.Constant)}
         below[module.name] |= constants & by_name.keys()
-    public = {name for name in by_name if _part(name) in ("__main__", "sync", "client")}
+    public = {name for name in by_name if _part(name) in ("__main__", "sync", "client", "shared")}
     waiting, alive = {*entry_points, *public, "neumann"} & by_name.keys(), set[str]()
     while waiting:
         name = waiting.pop()
@@ -369,7 +370,7 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (only_the_io_layer_touches_the_os, "neumann.archive.x", "from pathlib import Path"),
         (only_the_io_layer_touches_the_os, "neumann.config", "open('/etc/neumann/config.toml')"),
         (only_the_io_layer_touches_the_os, "neumann.archive.x", "datetime.datetime.now(UTC)"),
-        (only_the_io_layer_touches_the_os, "neumann.server.rpc", "asyncio.start_server(serve)"),
+        (only_the_io_layer_touches_the_os, "neumann.node.rpc", "asyncio.start_server(serve)"),
         (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
         (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
         (no_swallowed_errors, "m", "try:\n    f()\nexcept:\n    raise"),
@@ -493,7 +494,7 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
 
 
 def test_the_architecture_tells_of_every_package() -> None:
-    parts = {part for line in LAYERS for part in line} - {"__main__", "__init__"}
+    parts = {part for line in LAYERS for part in line} - {"__main__", "__init__", "shared"}
     named = set(re.findall(r"\b(\w+)(?:/|\.py)", ARCHITECTURE.read_text()))
     assert parts <= named
 

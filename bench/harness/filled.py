@@ -20,7 +20,7 @@ from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.table import Version
-from neumann.recovery.adopt import empty_base, write_member
+from neumann.restore.adopt import empty_base, write_member
 from neumann.store import jobs
 from neumann.store.compaction import choose, drops_tombstones, install
 from neumann.store.manifests import load_newest, write_manifest

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.harness import filled, peers
 from bench.harness.stage import OURS
-from neumann.embedded import EmbeddedStore
+from neumann.embedded.in_process import EmbeddedStore
 from neumann.format import command
 
 _IN_FLIGHT = 512

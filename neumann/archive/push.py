@@ -42,7 +42,7 @@ from neumann.format import segment as segment_format
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.snapshot.segment_file import End, intact_frames, scan_segment
+from neumann.wal.segment_file import End, intact_frames, scan_segment
 
 
 class PushResult(NamedTuple):

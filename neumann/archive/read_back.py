@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from neumann.errors import ArchiveGap, Corrupt, WrongHistory
-from neumann.snapshot.segment_file import End, scan_segment
+from neumann.wal.segment_file import End, scan_segment
 
 
 class ReadBack(NamedTuple):

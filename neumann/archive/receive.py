@@ -36,7 +36,7 @@ from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
-from neumann.snapshot.segment_file import intact_frames
+from neumann.wal.segment_file import intact_frames
 
 READ_BYTES_MAX = 4 * 1024 * 1024
 _WAIT_S = 1.0

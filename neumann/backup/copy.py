@@ -16,12 +16,13 @@ from functools import partial
 from shlex import quote
 from typing import NamedTuple
 
+from neumann.archive.catalog import Catalog
 from neumann.archive.push import push
-from neumann.backup import create, inventory
-from neumann.backup.checks import READ, Check, read_checks, verified, write_check
+from neumann.backup import inventory, upload
+from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
 from neumann.backup.extent import missing_log, note_log
+from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.integrity import missing_backup
-from neumann.backup.known_log import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
 from neumann.backup.repository import BACKUP, CLUSTER, COPY, PIN, Backup, RepositoryFiles
@@ -46,10 +47,9 @@ from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.recovery.catalog import Catalog
 from neumann.snapshot.publish import table_path
-from neumann.snapshot.segment_file import End, intact_frames, scan_part
 from neumann.store.table_reader import Table
+from neumann.wal.segment_file import End, intact_frames, scan_part
 
 
 class CopyResult(NamedTuple):
@@ -338,7 +338,7 @@ def _copy_backup(
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
     _remove_corrupt_tables(target, backup)
-    made = create.create(target, create.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
+    made = upload.create(target, upload.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
             raise problem

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.integrity import compare_rows
 from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.backup.restoring import backup_target, prepare
@@ -12,11 +13,10 @@ from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
-from neumann.recovery.path import Survey
-from neumann.recovery.plan import Request
-from neumann.recovery.replay import ContentSummary
-from neumann.recovery.restore import carry_out
-from neumann.recovery.targets import LATEST, Target, TargetKind
+from neumann.restore.execute import carry_out
+from neumann.restore.path import Survey
+from neumann.restore.plan import Request
+from neumann.restore.replay import ContentSummary
 
 
 @dataclass(frozen=True, slots=True)

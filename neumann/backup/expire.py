@@ -17,10 +17,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from neumann.backup import inventory, policy
-from neumann.backup.checks import remove_checks
+from neumann.backup.check_records import remove_checks
 from neumann.backup.extent import forget_log
+from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.inventory import Inventory
-from neumann.backup.known_log import open_log, remember_log
 from neumann.backup.policy import DAY_NS, Keep, Plan
 from neumann.backup.repository import BEGUN, MARKED, PIN, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt, Unavailable

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from neumann.archive.catalog import Catalog
 from neumann.backup.extent import EXTENT, missing_log
 from neumann.backup.inventory import unfinished
 from neumann.backup.repository import (
@@ -26,8 +27,7 @@ from neumann.errors import ArchiveGap, ColdObject, Corrupt, FormatTooNew, Neuman
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.progress import Progress
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.replay import ContentSummary, read_content
+from neumann.restore.replay import ContentSummary, read_content
 from neumann.snapshot.publish import table_path
 from neumann.store.table_reader import Table
 

@@ -9,18 +9,18 @@ from bisect import bisect_right
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from neumann.backup.checks import Check, read_checks, verified
-from neumann.backup.known_log import open_log, with_histories
+from neumann.archive import timelines
+from neumann.archive.catalog import NO_END, Catalog
+from neumann.archive.contradiction import contradiction
+from neumann.archive.targets import parse_time
+from neumann.backup.check_records import Check, read_checks, verified
+from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.losses import read_losses
 from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
 from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
-from neumann.recovery import timelines
-from neumann.recovery.catalog import NO_END, Catalog
-from neumann.recovery.contradiction import contradiction
-from neumann.recovery.targets import parse_time
 
 FOREVER_NS = 1 << 64
 

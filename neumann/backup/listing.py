@@ -20,8 +20,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from neumann.archive.catalog import restore_points
+from neumann.archive.targets import parse_time
 from neumann.backup import expire, inventory
-from neumann.backup.checks import READ, Check
+from neumann.backup.check_records import READ, Check
 from neumann.backup.expire import Expiry
 from neumann.backup.inventory import FOREVER_NS, Inventory
 from neumann.backup.manage import Pin
@@ -30,11 +32,9 @@ from neumann.backup.repository import COPY, RepositoryFiles
 from neumann.backup.verify import QUICK, Verification, verify
 from neumann.errors import NeumannError
 from neumann.format.times import time_text
-from neumann.recovery.catalog import restore_points
-from neumann.recovery.path import Survey, Window
-from neumann.recovery.summary import survey_json, timeline_state
-from neumann.recovery.targets import parse_time
-from neumann.snapshot.segment_file import RestorePoint
+from neumann.restore.path import Survey, Window
+from neumann.restore.summary import survey_json, timeline_state
+from neumann.wal.segment_file import RestorePoint
 
 _CHECKS_SHOWN = 20
 

@@ -13,11 +13,11 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from neumann.archive.catalog import Catalog
 from neumann.backup.repository import LOG, Backup, RepositoryFiles
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.path import Snapshot, Survey, empty_snapshots, latest_refusal, windows
+from neumann.restore.path import Snapshot, Survey, empty_snapshots, latest_refusal, windows
 from neumann.snapshot.publish import table_path
 
 _NAME = "losses"

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from neumann.archive.catalog import Catalog
 from neumann.backup import inventory, policy
-from neumann.backup.checks import remove_checks
+from neumann.backup.check_records import remove_checks
 from neumann.backup.expire import mark
+from neumann.backup.header_cache import open_log
 from neumann.backup.inventory import FOREVER_NS, Inventory
-from neumann.backup.known_log import open_log
 from neumann.backup.repository import PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, RefusedByState
 from neumann.format.times import time_text
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.path import Snapshot, Window, empty_snapshots, windows
+from neumann.restore.path import Snapshot, Window, empty_snapshots, windows
 
 
 class Pin(NamedTuple):

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from neumann.backup.known_log import known_segments, open_log
+from neumann.archive.catalog import restore_points
+from neumann.archive.targets import Target, TargetKind
+from neumann.backup.header_cache import known_segments, open_log
 from neumann.backup.repository import BACKUP, Backup, RepositoryFiles
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
-from neumann.recovery.catalog import restore_points
-from neumann.recovery.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
-from neumann.recovery.plan import Plan, Request, check_repository_alone, plan_restore
-from neumann.recovery.targets import Target, TargetKind
+from neumann.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
+from neumann.restore.plan import Plan, Request, check_repository_alone, plan_restore
 
 
 def prepare(

@@ -11,7 +11,9 @@ import contextlib
 from collections.abc import Iterable
 from shlex import quote
 
-from neumann.backup.known_log import open_log, with_histories
+from neumann.archive import timelines
+from neumann.archive.catalog import Catalog
+from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.repository import RepositoryFiles
 from neumann.errors import Corrupt, RefusedByState, WrongHistory
 from neumann.format import manifest as manifest_format
@@ -19,8 +21,6 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.times import time_text
-from neumann.recovery import timelines
-from neumann.recovery.catalog import Catalog
 
 
 def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
 
-from neumann.backup import create, guard
+from neumann.backup import admission, upload
 from neumann.backup.extent import note_log
-from neumann.backup.known_log import open_log
+from neumann.backup.header_cache import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
 from neumann.config import Config, hide
 from neumann.env.files import read_file
@@ -35,7 +35,7 @@ class RowCount(NamedTuple):
     node_id: str
 
 
-class Cluster(guard.Writer, Protocol):
+class Cluster(admission.Writer, Protocol):
     """What a backup needs from a running cluster. Every method blocks."""
 
     def snapshot(self) -> str:
@@ -92,11 +92,11 @@ def take_backup(
     _check_name(repository, name)
     snapshot_id = _snapshot(repository, cluster)
     files = cluster.files(snapshot_id)
-    source = create.Source(read_file(files, names.MANIFEST), files)
+    source = upload.Source(read_file(files, names.MANIFEST), files)
     info, manifest = cluster.info(), manifest_format.decode(source.manifest, "the manifest of the node")
     protect = str(info.get("protect", config.backup.protect if config is not None else ""))
-    guard.admit(repository, manifest, cluster, protect=protect, init=init)
-    copied = create.create(repository, source, clock.wall_ns(), progress)
+    admission.admit(repository, manifest, cluster, protect=protect, init=init)
+    copied = upload.create(repository, source, clock.wall_ns(), progress)
     count = cluster.count(snapshot_id)
     record = {
         "name": name,

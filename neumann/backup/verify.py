@@ -13,13 +13,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+from neumann.archive.contradiction import contradiction
 from neumann.archive.sources import Source
 from neumann.backup import integrity, losses
-from neumann.backup.checks import DRILL, READ, RESTORE, Check, write_check
+from neumann.backup.check_records import DRILL, READ, RESTORE, Check, write_check
 from neumann.backup.drill import DrillResult, restore_backup, run_drill
 from neumann.backup.expire import mark
 from neumann.backup.extent import note_log
-from neumann.backup.known_log import open_log
+from neumann.backup.header_cache import open_log
 from neumann.backup.repository import Backup, RepositoryFiles
 from neumann.env.clock import sleep
 from neumann.env.interfaces import Env
@@ -37,10 +38,9 @@ from neumann.errors import (
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
 from neumann.progress import Progress
-from neumann.recovery.contradiction import contradiction
-from neumann.recovery.coverage import NO_CLUSTER, ClusterView, recoverable
-from neumann.recovery.path import Survey, survey
-from neumann.recovery.replay import ContentSummary
+from neumann.restore.coverage import NO_CLUSTER, ClusterView, recoverable
+from neumann.restore.path import Survey, survey
+from neumann.restore.replay import ContentSummary
 from neumann.runtime import file_env
 
 _PERMANENT = (ArchiveGap, BeyondArchive, Corrupt, FormatTooNew, NotFound, WrongHistory)

@@ -13,13 +13,18 @@ from typing import Any
 
 import click
 
+from neumann.archive import search as search_engine
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import exit_code_of
 from neumann.archive.read_back import read_back
-from neumann.backup.known_log import known_segments
+from neumann.archive.search import Query, search
+from neumann.archive.targets import parse_time
+from neumann.backup.header_cache import known_segments
 from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import (
+from neumann.cli.options import (
     ArchiveOptions,
     archive_options,
     configured_repo,
@@ -32,14 +37,9 @@ from neumann.env import Files
 from neumann.errors import NeumannError, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.times import time_text
-from neumann.recovery import search as search_engine
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.coverage import Archived, recoverable
-from neumann.recovery.log_check import exit_code_of
-from neumann.recovery.path import Survey
-from neumann.recovery.search import Query, search
-from neumann.recovery.summary import survey_json, window_json
-from neumann.recovery.targets import parse_time
+from neumann.restore.coverage import Archived, recoverable
+from neumann.restore.path import Survey
+from neumann.restore.summary import survey_json, window_json
 
 # --- reading an archive --------------------------------------------------------------------------
 

@@ -6,15 +6,15 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import NodeOptions, changing, find_node
+from neumann.cli.options import NodeOptions, changing, find_node
 from neumann.cli.recovery import begin, next_steps
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
 from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.recovery import swap
-from neumann.recovery.init_cluster import left_by
+from neumann.restore import swap
+from neumann.restore.init_cluster import left_by
 
 _data_dir = click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one.")
 _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

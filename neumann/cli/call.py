@@ -26,7 +26,7 @@ from neumann.errors import BadInput, ConfigError, NeumannError
 if TYPE_CHECKING:  # loaded by the commands that ask a node; wal-push runs for each segment and asks none
     import ssl
 
-    from neumann.env.endpoint import Endpoint
+    from neumann.cli.http_client import Endpoint
     from neumann.env.tls import Tls
 
 DEFAULT_TIMEOUT_S = 60.0
@@ -64,7 +64,7 @@ class Call:
     @cached_property
     def node(self) -> Endpoint:
         """The node to ask: --admin, --data-dir, NEUMANN_ADMIN, the configured one or the default port."""
-        from neumann.env.endpoint import Endpoint, LocalEndpoint
+        from neumann.cli.http_client import Endpoint, LocalEndpoint
 
         url = self.admin
         if url is None and self.node_dir is not None:
@@ -193,7 +193,7 @@ def _is_shared(data_dir: str) -> bool:
 
 
 def _read_token(path: str) -> str:
-    from neumann.env.tokens import parse_token
+    from neumann.server.tokens import parse_token
 
     try:
         with open(path, "rb") as file:

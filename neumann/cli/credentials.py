@@ -7,7 +7,7 @@ import click
 from neumann.cli import extras, output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.config import ROLES
-from neumann.env.tokens import create_token
+from neumann.server.tokens import create_token
 
 _CREATED = """\
 certificates of {nodes} are in {path}, and expire at {expires}
@@ -31,7 +31,7 @@ def cert_create(call: Call, nodes: tuple[str, ...], directory: str) -> None:
     reuses the authority. Keep ca.key safe, because it can issue a node's certificate.
     """
     with extras.needed("neumann-admin", "certs"):
-        from neumann.env.certificates import create_certificates
+        from neumann.cli.certificates import create_certificates
 
     path = settings.absolute(directory)
     issued = create_certificates(path, nodes)

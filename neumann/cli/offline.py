@@ -7,7 +7,7 @@ import signal
 from neumann.backup.restoring import prepare
 from neumann.cli import output, settings
 from neumann.cli.call import Call
-from neumann.cli.directories import (
+from neumann.cli.options import (
     ArchiveOptions,
     NodeOptions,
     TargetOptions,
@@ -22,7 +22,7 @@ from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput
 from neumann.format.times import time_text
 from neumann.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
-from neumann.recovery.plan import Request
+from neumann.restore.plan import Request
 from neumann.runtime import file_env
 
 

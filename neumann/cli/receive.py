@@ -10,10 +10,10 @@ import click
 
 from neumann.archive.receive import Closer, ReceiverLag, receive
 from neumann.backends.base import Backend
-from neumann.backup.guard import refuse_clear_text
+from neumann.backup.admission import refuse_clear_text
 from neumann.cli import output
 from neumann.cli.call import Call, key_option, subcommand
-from neumann.cli.directories import open_backends, resolve_location
+from neumann.cli.options import open_backends, resolve_location
 from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet
 from neumann.errors import Unavailable

@@ -14,7 +14,7 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import (
+from neumann.cli.options import (
     LocalNode,
     NodeOptions,
     changing,
@@ -30,10 +30,10 @@ from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.formation import remedy_elsewhere
-from neumann.node.judgment import after_beginning
+from neumann.node.quorum_loss import after_beginning
 from neumann.node.rejoin import request_consent_offline
-from neumann.recovery import init_cluster as engine
-from neumann.recovery import swap
+from neumann.restore import init_cluster as engine
+from neumann.restore import swap
 from neumann.runtime import real_env
 
 

@@ -13,7 +13,7 @@ from neumann.backup.repository import RepositoryFiles
 from neumann.backup.restoring import prepare
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import (
+from neumann.cli.options import (
     archive_options,
     changing,
     configured_repo,
@@ -31,11 +31,11 @@ from neumann.env.owner import give_to_owner
 from neumann.errors import NeumannError
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
-from neumann.node.judgment import after_beginning
-from neumann.recovery.coverage import NO_CLUSTER, other_rows
-from neumann.recovery.entries import EntrySummary, entries_around
-from neumann.recovery.plan import Plan, Request
-from neumann.recovery.restore import PeerReplies, RestoreReport, carry_out, query_peers
+from neumann.node.quorum_loss import after_beginning
+from neumann.restore.coverage import NO_CLUSTER, other_rows
+from neumann.restore.entries import EntrySummary, entries_around
+from neumann.restore.execute import PeerReplies, RestoreReport, carry_out, query_peers
+from neumann.restore.plan import Plan, Request
 from neumann.runtime import file_env
 
 

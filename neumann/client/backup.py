@@ -7,7 +7,7 @@ from typing import Any
 
 from neumann.backends.location import resolve
 from neumann.backup.access import opened
-from neumann.backup.guard import refuse_clear_text
+from neumann.backup.admission import refuse_clear_text
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.env.owner import PathLike, absolute_path, path_text

@@ -3,7 +3,7 @@
 <data_dir>/.run/    mode 0700, which is the only credential; older releases ignore hidden names
   rpc               socket: the client protocol
   http              socket: the HTTP API, for neumann-admin
-  control           socket: applications attach and detach (env/attachment.py)
+  control           socket: applications attach and detach (embedded/attachment.py)
   node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
   stderr            the node process's standard error

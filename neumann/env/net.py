@@ -15,10 +15,10 @@ from typing import Any, cast
 import msgpack
 
 from neumann.config import split_address
+from neumann.env.coalescing import Together
 from neumann.env.interfaces import PeerHandler
-from neumann.env.settled import settled
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
-from neumann.env.together import Together
+from neumann.env.wait import settled
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
 

@@ -12,7 +12,7 @@ from typing import Any
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format import names
 from neumann.node.host import Host
-from neumann.recovery.replay import COUNT
+from neumann.restore.replay import COUNT
 
 METHOD = "snapshot.count"
 _TIMEOUT_S = 3600.0

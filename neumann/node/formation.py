@@ -20,9 +20,9 @@ from neumann.format.ids import ID_BYTES, Timeline
 from neumann.format.names import Paths
 from neumann.node import startup
 from neumann.node.startup import Data, DiskState, GivenUp, PeerReport
-from neumann.recovery import adopt, swap
-from neumann.recovery.replay import table_directories
 from neumann.replica.replica import Replica
+from neumann.restore import adopt, swap
+from neumann.restore.replay import table_directories
 from neumann.snapshot import install
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from neumann.env.settled import settled
+from neumann.env.wait import settled
 from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node.host import Host
 from neumann.replica.replica import Replica

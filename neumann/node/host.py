@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from neumann.archive.catalog import log_end
 from neumann.config import Config
 from neumann.env import Env
 from neumann.env.files import is_full
@@ -40,7 +41,7 @@ from neumann.format.names import Paths
 from neumann.node import rejoin, status
 from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
-from neumann.node.guard import TimelineGuard
+from neumann.node.split_brain import TimelineGuard
 from neumann.node.startup import (
     Action,
     Decision,
@@ -53,16 +54,14 @@ from neumann.node.startup import (
     was_removed,
     with_remedy,
 )
-from neumann.recovery import swap
-from neumann.recovery.catalog import log_end
-from neumann.recovery.init_cluster import CHECK
-from neumann.replica import opening
+from neumann.replica import opening, repair
 from neumann.replica.archiving import Protector
+from neumann.replica.metrics import Metrics, usage_of
 from neumann.replica.replica import Replica
 from neumann.replica.responses import End, end_all
+from neumann.restore import swap
+from neumann.restore.init_cluster import CHECK
 from neumann.snapshot import install
-from neumann.upkeep import repair
-from neumann.upkeep.metrics import Metrics, usage_of
 
 log = logging.getLogger(__name__)
 

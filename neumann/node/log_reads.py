@@ -17,8 +17,8 @@ from neumann.format.ids import LogPoint
 from neumann.format.times import time_text
 from neumann.node.operations import POLL_S
 from neumann.replica.replica import Replica
-from neumann.snapshot.segment_file import End, RestorePoint, scan_segment
 from neumann.wal import SegmentInfo
+from neumann.wal.segment_file import End, RestorePoint, scan_segment
 
 _BYTES_MAX = 4 * 1024 * 1024
 _FRAMES_MAX = 4096

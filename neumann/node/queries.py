@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from neumann.config import LimitsConfig
 from neumann.env import Clock, Env, IoThread
-from neumann.env.settled import settled
+from neumann.env.wait import settled
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR, split_row_key
 from neumann.format.times import time_text

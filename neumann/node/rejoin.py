@@ -50,9 +50,9 @@ from neumann.node.formation import Formation
 from neumann.node.operations import POLL_S, check_leads
 from neumann.node.startup import DiskState, PeerReport, look, was_removed
 from neumann.raft.quorum import majority
-from neumann.recovery.adopt import read_identity
-from neumann.recovery.restore import query_peers
 from neumann.replica.replica import Replica
+from neumann.restore.adopt import read_identity
+from neumann.restore.execute import query_peers
 
 _KEEP_REMEDY = "neumann-admin cluster-status on a peer; a cluster that is lost is restored with wal-replay"
 _ANSWER_TIMEOUT_S = 5.0

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+from neumann.archive.catalog import log_end
 from neumann.env import Disk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, NeumannError
@@ -22,13 +23,12 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
-from neumann.node.judgment import UNKNOWN, Holding, begin, only_here, rejoin, way_on
-from neumann.recovery import adopt
-from neumann.recovery.adopt import read_identity
-from neumann.recovery.catalog import log_end
-from neumann.snapshot.segment_file import configurations_of
+from neumann.node.quorum_loss import UNKNOWN, Holding, begin, only_here, rejoin, way_on
+from neumann.restore import adopt
+from neumann.restore.adopt import read_identity
 from neumann.store.manifests import load_newest
 from neumann.wal import TwoSlotFile
+from neumann.wal.segment_file import configurations_of
 
 
 class Action(StrEnum):

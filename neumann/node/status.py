@@ -18,9 +18,9 @@ from neumann.format.manifest import Manifest
 from neumann.format.status import Problem, ProtectionStatus, Verdict
 from neumann.format.times import time_text
 from neumann.raft.quorum import majority
+from neumann.replica.metrics import Metrics
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.replica.replica import Replica
-from neumann.upkeep.metrics import Metrics
 
 HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
 HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-check --begin"

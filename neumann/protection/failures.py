@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from neumann.backends.base import ConcurrentWriter
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
-from neumann.upkeep.metrics import Protected
+from neumann.replica.metrics import Protected
 
 _log = logging.getLogger("neumann.protection")
 _LABELS = {

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup import expire, listing, retire, take, verify
-from neumann.backup.known_log import open_log
+from neumann.backup.header_cache import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
 from neumann.config import BackupConfig, Config
@@ -25,9 +25,9 @@ from neumann.errors import ArchiveGap, Corrupt, NeumannError, WrongHistory
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
-from neumann.protection.calls import storage_error
-from neumann.recovery.coverage import Archived, ClusterView
-from neumann.recovery.path import latest_history, snapshots_in
+from neumann.protection.hedging import storage_error
+from neumann.restore.coverage import Archived, ClusterView
+from neumann.restore.path import latest_history, snapshots_in
 from neumann.runtime import file_env
 
 if TYPE_CHECKING:  # a worker does not load the node

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
-from neumann.backup.checks import DRILL, Check
+from neumann.backup.check_records import DRILL, Check
 from neumann.backup.policy import Keep
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.take import RowCount
@@ -23,10 +23,10 @@ from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, S
 from neumann.node import status
 from neumann.node.node import Node
 from neumann.protection import jobs, log_files
-from neumann.protection.calls import Calls
 from neumann.protection.failures import Failures
+from neumann.protection.hedging import Calls
+from neumann.protection.monitor import View, Watch, wait_for
 from neumann.protection.stream import POLL_S, Stream
-from neumann.protection.watch import View, Watch, wait_for
 from neumann.replica.replica import Replica
 from neumann.wal import SegmentInfo
 

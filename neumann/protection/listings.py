@@ -15,7 +15,7 @@ from typing import Any
 from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.protection import jobs
-from neumann.protection.calls import Calls
+from neumann.protection.hedging import Calls
 
 _log = logging.getLogger("neumann.protection")
 _FRESH_S = 5.0

@@ -6,7 +6,7 @@ import contextlib
 from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry, missing
-from neumann.backup.guard import lost_history
+from neumann.backup.admission import lost_history
 from neumann.errors import Corrupt, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
@@ -14,7 +14,7 @@ from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES, decode_header
-from neumann.snapshot.segment_file import (
+from neumann.wal.segment_file import (
     SEAL_BYTES_MAX,
     End,
     headers_of,

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
-from neumann.backup.checks import Check, check_names, read_check
+from neumann.backup.check_records import Check, check_names, read_check
 from neumann.backup.losses import read_losses
 from neumann.backup.repository import LOG, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt

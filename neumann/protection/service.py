@@ -10,11 +10,11 @@ from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.status import ProtectionStatus
 from neumann.node import status
 from neumann.node.node import Node
-from neumann.protection.calls import Calls
+from neumann.protection.hedging import Calls
 from neumann.protection.jobs import backends_of
 from neumann.protection.leadership import Leadership
+from neumann.replica.context import Context
 from neumann.replica.replica import Replica
-from neumann.upkeep.context import Context
 
 _log = logging.getLogger("neumann.protection")
 _POLL_S, _UNUSED_POLL_S = 0.05, 2.0

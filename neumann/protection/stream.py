@@ -21,8 +21,8 @@ from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, Wrong
 from neumann.format import names
 from neumann.format.frame import FrameHeader
 from neumann.protection import log_files
-from neumann.protection.calls import Calls
 from neumann.protection.failures import Failures
+from neumann.protection.hedging import Calls
 from neumann.protection.log_files import first_index_of, key_of
 from neumann.replica.archiving import read_part
 from neumann.replica.replica import Replica

@@ -14,5 +14,5 @@ archiving.py   the leader's side of the archive
 opening.py     opens a data directory and checks it
 responses.py     delivers responses
 
-neumann/upkeep maintains the replica's files.
+neumann/replica maintains the replica's files.
 """

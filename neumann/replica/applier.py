@@ -21,11 +21,11 @@ from neumann.machine.apply import apply_data, needed_rows, rows_of_batches, unus
 from neumann.machine.state import apply_special
 from neumann.replica.ages import Ages
 from neumann.replica.changes import RecentChanges
+from neumann.replica.context import Context
 from neumann.replica.proposer import Proposer
+from neumann.replica.repair import Repair
 from neumann.replica.responses import Sink, Version, as_version
 from neumann.store.store import COLD
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import Repair
 from neumann.wal import SegmentInfo
 
 _SECOND_NS = 1_000_000_000

@@ -29,13 +29,13 @@ from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break
 from neumann.format.status import ProtectionStatus
 from neumann.replica.applier import Applier
+from neumann.replica.context import Context
 from neumann.replica.leader import Duties
 from neumann.replica.proposer import Proposer
+from neumann.replica.repair import ReplicaRepair
 from neumann.snapshot.install import fetch_segment
-from neumann.snapshot.segment_file import scan_segment
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import ReplicaRepair
 from neumann.wal import SegmentInfo
+from neumann.wal.segment_file import scan_segment
 from neumann.wal.verify import verify_segment
 
 _GATE_INTERVAL_NS = 100_000_000

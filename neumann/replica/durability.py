@@ -15,8 +15,8 @@ from neumann.format.frame import ARRAY_HEADER_BYTES, HEADER_BYTES, Frame
 from neumann.format.ids import Candidate
 from neumann.format.message import Message
 from neumann.format.node_files import SyncMark, Vote
+from neumann.replica.context import Context
 from neumann.replica.peers import Peers
-from neumann.upkeep.context import Context
 from neumann.wal import Synced, TwoSlotFile, WriteBatch
 
 MARK_INTERVAL_S = 0.02

@@ -30,12 +30,12 @@ from neumann.format.command import EXPIRY_TABLE, REVISION, row_key, table_end
 from neumann.format.history import History
 from neumann.machine.outcome import Outcome
 from neumann.replica.applier import Applier
+from neumann.replica.context import Context
 from neumann.replica.log_time import LogTime
 from neumann.replica.proposer import Proposer
+from neumann.replica.repair import Repair
 from neumann.replica.responses import Version
 from neumann.store.view import View
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import Repair
 
 log = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
 from neumann.format.special import Marker, Pause, Publish, Resume
 from neumann.raft.quorum import majority, next_promotion
 from neumann.replica.applier import Applier
+from neumann.replica.context import Context
 from neumann.replica.peers import Peers, PeerState
 from neumann.replica.proposer import Proposer
-from neumann.upkeep.context import Context
-from neumann.upkeep.snapshots import Snapshots
+from neumann.replica.snapshots import Snapshots
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from neumann.format.special import TIME_ERROR_MAX_NS, Marker
 from neumann.raft.quorum import majority
+from neumann.replica.context import Context
 from neumann.replica.peers import Peers
-from neumann.upkeep.context import Context
 
 _FROM_MEDIAN_MAX_NS = 1_000_000_000
 

@@ -28,15 +28,15 @@ from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
 from neumann.raft import FrameLog, InitialState
-from neumann.recovery import swap
-from neumann.recovery.lineage import check_lineage, is_own
 from neumann.replica.applier import ArchiveLag, holds_content
+from neumann.replica.metrics import Metrics
+from neumann.replica.repair import Repair, is_of_table
 from neumann.replica.watch_history import read_skipped
+from neumann.restore import swap
+from neumann.restore.lineage import check_lineage, is_own
 from neumann.snapshot import publish
 from neumann.store.manifests import check_usable, load_newest, write_manifest
 from neumann.store.store import LsmTree
-from neumann.upkeep.metrics import Metrics
-from neumann.upkeep.repair import Repair, is_of_table
 from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest, TwoSlotFile
 
 log = logging.getLogger(__name__)

@@ -27,8 +27,8 @@ from neumann.format.message import (
     VoteReply,
 )
 from neumann.raft.quorum import majority
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import Repair
+from neumann.replica.context import Context
+from neumann.replica.repair import Repair
 
 log = logging.getLogger(__name__)
 

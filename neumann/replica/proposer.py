@@ -21,9 +21,9 @@ from neumann.format.command import Command, Limits
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration
 from neumann.format.special import Special
+from neumann.replica.context import Context
 from neumann.replica.log_time import LogTime
 from neumann.replica.responses import FutureSink, Sink
-from neumann.upkeep.context import Context
 
 BACKLOG_HOLDS_PROPOSALS = 12
 """With this many unflushed memtables, no further write is framed."""

@@ -22,10 +22,10 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format.node_files import Identity
+from neumann.replica.context import Context
+from neumann.replica.repair import Repair, as_error
 from neumann.replica.responses import Sink, Version
 from neumann.store.store import COLD
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import Repair, as_error
 
 READ_INDEX = "leader.read_index"
 LEADER_WAIT_S = 5.0

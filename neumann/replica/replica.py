@@ -40,23 +40,23 @@ from neumann.raft import Raft, RaftConfig, Ready
 from neumann.raft.progress import successor
 from neumann.replica.applier import Applier
 from neumann.replica.archiving import LeaderArchiving, Protector, ReplicaLog
+from neumann.replica.context import Context, IoThreads
 from neumann.replica.durability import Durability, SyncMarkWriter
 from neumann.replica.expiry import Expiry
 from neumann.replica.leader import Duties, Membership
 from neumann.replica.log_time import LogTime
+from neumann.replica.metrics import Metrics
 from neumann.replica.opening import DurableState
 from neumann.replica.peers import Peers
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS, Proposer
 from neumann.replica.reader import Reader
+from neumann.replica.repair import ReplicaRepair, SealedSegments
 from neumann.replica.responses import Sink, end_all
+from neumann.replica.scrub import CorruptFiles, Scrub
+from neumann.replica.snapshots import LogRetention, Snapshots
+from neumann.replica.space import SpaceWatch
 from neumann.replica.watch_history import WatchHistory
 from neumann.store import pair
-from neumann.upkeep.context import Context, IoThreads
-from neumann.upkeep.metrics import Metrics
-from neumann.upkeep.repair import ReplicaRepair, SealedSegments
-from neumann.upkeep.scrub import CorruptFiles, Scrub
-from neumann.upkeep.snapshots import LogRetention, Snapshots
-from neumann.upkeep.space import SpaceWatch
 from neumann.wal import Synced
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ _STALL_NS = 1_000_000_000
 
 
 class Replica(Context):
-    """The parts see it as their Context (upkeep/context.py), which documents its events and questions."""
+    """The parts see it as their Context (replica/context.py), which documents its events and questions."""
 
     def __init__(
         self,
@@ -605,7 +605,7 @@ class Stalls:
 
 
 class Guard(Protocol):
-    """The formation guard (node/guard.py). `serves` is False until it has passed."""
+    """The formation guard (node/split_brain.py). `serves` is False until it has passed."""
 
     serves: bool
 

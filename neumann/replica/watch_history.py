@@ -21,8 +21,8 @@ from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.node_files import Skipped, decode_skipped, encode_skipped
 from neumann.replica.changes import RecentChanges, bytes_in_memory
-from neumann.upkeep.context import Context
-from neumann.upkeep.repair import Repair
+from neumann.replica.context import Context
+from neumann.replica.repair import Repair
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,6 @@ from neumann.env.clock import RealClock
 from neumann.env.files import read_file
 from neumann.env.interfaces import Files
 from neumann.env.tls import Certificates, Tls, describe, is_encrypted, load_certificates
-from neumann.env.tokens import Token, digest, parse_token, parse_tokens
 from neumann.errors import ConfigError, Forbidden, Unauthorized
 from neumann.format.times import NS_PER_S, time_text
 from neumann.node import counting
@@ -28,6 +27,7 @@ from neumann.node.admin import ANY_NODE, LEADER_ONLY, OPERATIONS
 from neumann.node.fencing import BESIDE
 from neumann.replica.reader import READ_INDEX
 from neumann.server.audit import Denials
+from neumann.server.tokens import Token, digest, parse_token, parse_tokens
 
 log = logging.getLogger(__name__)
 

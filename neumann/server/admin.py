@@ -12,7 +12,6 @@ from functools import partial
 from aiohttp import web
 
 from neumann.config import Config
-from neumann.env.listen import Listener
 from neumann.errors import ConfigError, InUse
 from neumann.format.limits import KEY_BYTES_MAX
 from neumann.node.admin import within
@@ -24,14 +23,15 @@ from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
-from neumann.server.general import General
 from neumann.server.http import HttpCounters, Response, answer
+from neumann.server.http_aiohttp import General
+from neumann.server.http_fast_path import QuickServer
 from neumann.server.kv import KvRoutes
+from neumann.server.listener import Listener
 from neumann.server.metrics import metrics_text
 from neumann.server.operations import OperationRoutes
 from neumann.server.page import PageRoutes
 from neumann.server.query import QueryRoutes
-from neumann.server.quick import QuickServer
 from neumann.server.reload import Reload
 from neumann.server.request import Request
 from neumann.server.routes import PLAIN, Routes, route, routes_of

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 
 from neumann.errors import NeumannError, Unauthorized
-from neumann.upkeep.metrics import Histogram
+from neumann.replica.metrics import Histogram
 
 _RETRY_AFTER_S = 1
 

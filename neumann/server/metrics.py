@@ -22,8 +22,8 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from neumann import __version__
+from neumann.replica.metrics import SECONDS_BOUNDS, Histogram
 from neumann.server.http import HttpCounters
-from neumann.upkeep.metrics import SECONDS_BOUNDS, Histogram
 
 PREFIX = "neumann_"
 

@@ -19,9 +19,8 @@ from typing import Any, cast
 
 import msgpack
 
-from neumann.env.listen import Listener
+from neumann.env.coalescing import Together
 from neumann.env.tls import name_of_peer
-from neumann.env.together import Together
 from neumann.errors import (
     BackPressure,
     BadInput,
@@ -51,7 +50,8 @@ from neumann.server.access import (
     refusal,
 )
 from neumann.server.audit import log_call
-from neumann.server.gathered import GatheredWrites
+from neumann.server.listener import Listener
+from neumann.server.write_batching import GatheredWrites
 
 log = logging.getLogger(__name__)
 

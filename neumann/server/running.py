@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from neumann.config import Config
 from neumann.env.disk import RealDisk
-from neumann.env.listen import check_bindable
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import ConfigError, NeumannError
 from neumann.node.node import Node
@@ -22,6 +21,7 @@ from neumann.protection import Protection
 from neumann.query.statement import limit_memory
 from neumann.runtime import real_env
 from neumann.server import access, rpc
+from neumann.server.listener import check_bindable
 from neumann.server.reload import Reload, Settings
 
 log = logging.getLogger(__name__)

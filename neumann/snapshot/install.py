@@ -29,8 +29,8 @@ from neumann.progress import Progress
 from neumann.snapshot import renames
 from neumann.snapshot.fetch import Part, call, fetch_part
 from neumann.snapshot.log_base import create_log
-from neumann.snapshot.segment_file import End, scan_segment
 from neumann.store.table_reader import Table
+from neumann.wal.segment_file import End, scan_segment
 
 
 class FetchedSnapshot(NamedTuple):

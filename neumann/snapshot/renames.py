@@ -6,7 +6,7 @@ After a later crash, `finish` continues where the swap stopped. If the new state
 old state is moved back. Nothing is deleted except what the journal lists in `remove`.
 
 An install uses this (snapshot/install.py), and so does everything else that replaces a data directory's state
-(recovery/swap.py). `finish` must run before anything else looks at the directory.
+(restore/swap.py). `finish` must run before anything else looks at the directory.
 """
 
 from __future__ import annotations

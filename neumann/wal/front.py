@@ -1,6 +1,6 @@
 """The segments before a log's base, which it left out at start because they were corrupt.
 
-Once they are repaired (upkeep/repair.py), the log can hold them again. An I/O thread reads them; the event
+Once they are repaired (replica/repair.py), the log can hold them again. An I/O thread reads them; the event
 loop passes them to Log.take_front.
 """
 

@@ -17,18 +17,18 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from neumann.archive.catalog import Catalog
+from neumann.archive.targets import parse_target
 from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
 from neumann.format.command import encode_put, pack_value
 from neumann.node import rejoin
 from neumann.node.formation import remedy_elsewhere
-from neumann.recovery import swap
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.init_cluster import InitRequest, init_cluster
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore import swap
+from neumann.restore.execute import restore
+from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
 from tests.advice.steps import Step, steps
 from tests.sim.disk import SimCrash

@@ -17,7 +17,7 @@ from neumann.format.history import History
 from neumann.format.manifest import Archiving
 from neumann.format.names import Paths
 from neumann.format.special import Archived, Break
-from neumann.recovery.adopt import empty_base
+from neumann.restore.adopt import empty_base
 from neumann.wal.segment import SegmentInfo
 from tests.recovery.world import Cluster
 

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.archiver import Settings
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
 from tests.archive.archiving import RealLog, World
 
 ADMIN = Path(sys.executable).parent / "neumann-admin"

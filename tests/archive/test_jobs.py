@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.plan import Request, plan_restore
 from tests import distant, tools
 from tests.recovery.world import Cluster, make_env, rows_in
 

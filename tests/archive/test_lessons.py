@@ -9,12 +9,12 @@ import pytest
 
 from neumann import config
 from neumann.archive.archiver import Settings
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError, Corrupt, DiskFull, RefusedByState, Unavailable, WrongHistory
 from neumann.format.manifest import Archiving, Manifest
-from neumann.recovery.adopt import Fork, rebase
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
+from neumann.restore.adopt import Fork, rebase
 from neumann.wal.retention import retain
 from neumann.wal.segment import SegmentInfo
 from tests.archive.archiving import World
@@ -34,7 +34,7 @@ def node() -> Node[SimDisk]:
 
 
 def restored(manifest: Manifest, seed: int, *, new_cluster: bool = False) -> Manifest:
-    """The base of a restore from this state, made as recovery/adopt.py makes it."""
+    """The base of a restore from this state, made as restore/adopt.py makes it."""
     return rebase(
         manifest._replace(archiving=Archiving(True, manifest.point.index)),
         Fork("restored", new_cluster_id=b"n" * 16 if new_cluster else None),

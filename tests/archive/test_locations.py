@@ -35,7 +35,7 @@ from neumann.errors import (
     Unavailable,
     WrongHistory,
 )
-from neumann.recovery.path import survey
+from neumann.restore.path import survey
 from tests import distant
 from tests.archive.pushing import make_node
 

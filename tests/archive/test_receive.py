@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.archive.receive import Closer, LogDescription, Parts, ReceiverLag, receive
 from neumann.archive.sources import source
 from neumann.backends.base import Backend
@@ -31,9 +33,7 @@ from neumann.format import history as history_format
 from neumann.format.frame import Frame, Kind, decode_run
 from neumann.format.special import Marker
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
-from neumann.recovery.path import survey
+from neumann.restore.path import survey
 from tests import distant
 from tests.archive.archiving import HISTORY
 from tests.archive.pushing import contents, write_history

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.search import Query, search
 from neumann.archive.sources import Source, source
 from neumann.backends.location import normalize
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
-from neumann.recovery.path import survey
-from neumann.recovery.search import Query, search
+from neumann.restore.path import survey
 
 DISK = RealDisk()
 

@@ -6,14 +6,14 @@ import random
 from pathlib import Path
 
 from neumann.backends.router import Backends
-from neumann.backup.checks import READ, Check, write_check
-from neumann.backup.known_log import remember_log
+from neumann.backup.check_records import READ, Check, write_check
+from neumann.backup.header_cache import remember_log
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.format import command, frame, history, manifest, names, segment, special
 from neumann.format.manifest import Archiving
 from neumann.format.table import Version
-from neumann.recovery.adopt import empty_base
+from neumann.restore.adopt import empty_base
 from neumann.store.table_writer import write_table
 
 TABLE, LAST_POINT = "t", "last"

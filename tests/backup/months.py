@@ -6,9 +6,10 @@ import asyncio
 import random
 from pathlib import Path
 
+from neumann.archive.targets import parse_target
 from neumann.backends.router import Backends
-from neumann.backup import create, inventory
-from neumann.backup.checks import READ, Check, write_check
+from neumann.backup import inventory, upload
+from neumann.backup.check_records import READ, Check, write_check
 from neumann.backup.copy import copy
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
@@ -16,9 +17,8 @@ from neumann.env.files import read_file
 from neumann.env.interfaces import ReadableFile
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.execute import restore
+from neumann.restore.plan import Request, plan_restore
 from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
 from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
 
@@ -74,14 +74,14 @@ class Months:
         base = self.cluster.manifest.snapshot_id
         copy_tree(disk, f"{self.cluster.paths.snapshots}/{base}", f"{self.path}/snapshots/{base}")
 
-    def same_rows(self, old: str) -> create.Source:
+    def same_rows(self, old: str) -> upload.Source:
         """A new snapshot on the node with the tables of an old one, as if nothing had been written since."""
         cluster, files = self.cluster, RealDisk()
         cluster.seal()
         published = f"{cluster.paths.snapshots}/{old}"
         manifest = manifest_format.decode(read_file(files, f"{published}/manifest"), published)
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
-        return create.Source(manifest_format.encode(manifest), _In(published))
+        return upload.Source(manifest_format.encode(manifest), _In(published))
 
     def repository(self, place: Path | str = "") -> RepositoryFiles:
         """The repository, or that at another place, as another process sees it."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup import create, manage
+from neumann.backup import manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, mark
 from neumann.backup.extent import note_log
@@ -42,7 +42,7 @@ def test_backups_listings_and_copies_continue(months, tmp_path, kind):
     repository = months.repository()
     newest = repository.backups()[0].id
     path = corrupt(months, kind, "extent" if kind == LOG else newest)
-    made = create.create(repository, months.same_rows(newest), T0)
+    made = upload.create(repository, months.same_rows(newest), T0)
     listing = list_repository(repository, KEEP, T0)
     assert listing.backups[0].id == made.manifest.snapshot_id
     assert [str(path) in problem.message for problem in listing.problems] == [True]
@@ -75,7 +75,7 @@ def test_a_corrupt_record_of_the_deletion_protocol_suspends_deletion_and_reuse(m
     expire(repository, KEEP, lambda: T0 - DAY, confirm=True)
     path = corrupt(months, kind, "1-1.00")
     assert str(path) in expire_twice(months).held and files_in(months.path) == before
-    made = create.create(repository, months.same_rows(repository.backups()[0].id), T0)
+    made = upload.create(repository, months.same_rows(repository.backups()[0].id), T0)
     assert made.moved_bytes == made.bytes
     path.unlink()
     assert expire(repository, KEEP, lambda: T0, confirm=True).deleted

@@ -13,8 +13,8 @@ import pytest
 
 from neumann import sync
 from neumann.backends.router import Backends
-from neumann.backup.create import remove_leftovers
 from neumann.backup.repository import BEGUN, CLUSTER, MARKED, RepositoryFiles
+from neumann.backup.upload import remove_leftovers
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests import distant

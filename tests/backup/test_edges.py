@@ -8,18 +8,18 @@ from types import SimpleNamespace
 import pytest
 
 from neumann import Repository
-from neumann.backup import create, guard, inventory, manage
-from neumann.backup.checks import READ, Check, write_check
+from neumann.backup import admission, inventory, manage, upload
+from neumann.backup.check_records import READ, Check, write_check
 from neumann.backup.copy import copy
-from neumann.backup.create import remove_leftovers
 from neumann.backup.expire import expire, mark
 from neumann.backup.integrity import read_backup
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, BEGUN, CHECK, MARKED, PIN
+from neumann.backup.upload import remove_leftovers
 from neumann.config import BackupConfig
 from neumann.errors import ArchiveGap, BadInput, Corrupt, RefusedByState
-from neumann.snapshot.segment_file import intact_frames
+from neumann.wal.segment_file import intact_frames
 from tests.backends import memory
 from tests.backup.months import DAY, Months, files_in, in_memory
 from tests.recovery.world import SECOND, T0, segment_files
@@ -170,7 +170,7 @@ def test_a_backup_with_the_right_row_count_and_another_digest_is_corrupt(months)
 
 def test_a_writer_that_has_dropped_the_archived_log_is_admitted(months):
     writer = SimpleNamespace(has_log_point=lambda point: None)
-    guard.admit(months.repository(), months.cluster.manifest, writer, protect="", init=True)
+    admission.admit(months.repository(), months.cluster.manifest, writer, protect="", init=True)
     assert months.repository().backups()
 
 
@@ -241,20 +241,20 @@ def test_a_table_file_that_the_repository_changes_fails_the_backup(months, monke
         memory._Upload, "write", lambda self, data: write(self, data[:20] + bytes([data[20] ^ 1]) + data[21:])
     )
     with pytest.raises(Corrupt):
-        create.create(repository, months.same_rows(newest), T0)
+        upload.create(repository, months.same_rows(newest), T0)
     assert repository.backups()[0].id == newest and not repository.backend.list("tables")
 
 
 def test_a_shared_table_file_that_is_marked_during_a_backup_gets_a_copy(months, monkeypatch):
     _, repository = in_memory(months)
-    newest, copy_tables = repository.find("latest"), create._Work.copy_tables
+    newest, copy_tables = repository.find("latest"), upload._Work.copy_tables
 
     def then_mark(work):
         copy_tables(work)
         mark(repository, [f"tables/{name}" for name in newest.tables], T0)
 
-    monkeypatch.setattr(create._Work, "copy_tables", then_mark)
-    taken = create.create(repository, months.same_rows(newest.id), T0).manifest.snapshot_id
+    monkeypatch.setattr(upload._Work, "copy_tables", then_mark)
+    taken = upload.create(repository, months.same_rows(newest.id), T0).manifest.snapshot_id
     repository.backend.remove_all(f"tables/{name}" for name in newest.tables)
     assert repository.find(taken).is_complete
 

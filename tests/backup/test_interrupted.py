@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup import create, expire
+from neumann.backup import expire, upload
 from neumann.backup.copy import copy
 from neumann.backup.policy import Keep
 from neumann.backup.repository import RepositoryFiles
@@ -116,7 +116,7 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
             store.write(path, data)
 
         def back_up() -> None:
-            create.create(months.repository(place), source, T0 + HOUR)
+            upload.create(months.repository(place), source, T0 + HOUR)
 
         def clean() -> None:
             run_expire(months.repository(place), T0 + HOUR)

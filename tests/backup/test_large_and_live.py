@@ -6,21 +6,21 @@ from collections import Counter
 
 import pytest
 
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.archive.push import push
 from neumann.backends.s3 import S3Backend
 from neumann.backup import expire, inventory
 from neumann.backup.copy import copy
-from neumann.backup.create import create
-from neumann.backup.known_log import open_log, remember_log
+from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.backup.repository import PIN
+from neumann.backup.upload import create
 from neumann.backup.verify import FULL, verify
 from neumann.env.disk import RealDisk
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
-from neumann.recovery.path import survey
-from neumann.recovery.summary import survey_json
+from neumann.restore.path import survey
+from neumann.restore.summary import survey_json
 from tests.backup.months import Months, in_memory
 from tests.recovery.world import SECOND, segment_files
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup import create, manage
+from neumann.backup import manage, upload
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
 from neumann.backup.listing import list_repository
@@ -18,7 +18,7 @@ from neumann.backup.repository import BACKUP, BEGUN, CHECK
 from neumann.config.keys import BackupConfig
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.snapshot.segment_file import intact_frames
+from neumann.wal.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
 from tests.recovery.world import SECOND, T0, segment_files
@@ -151,7 +151,7 @@ def test_retention_holds_for_every_backup_interval(tmp_path, every_days):
         months.day += every_days - 1
         months.pass_days(1)
         repository, now_ns = months.repository(), T0 + months.day * DAY + HOUR
-        create.create(repository, months.same_rows(repository.backups()[0].id), now_ns)
+        upload.create(repository, months.same_rows(repository.backups()[0].id), now_ns)
         months.verify(repository)
         expire(repository, keep, lambda now_ns=now_ns: now_ns, confirm=True)
     oldest_ns = listed(months.repository()).backups[-1].time_ns

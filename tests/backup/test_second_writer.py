@@ -11,16 +11,16 @@ from types import SimpleNamespace
 import pytest
 
 from neumann import Repository
-from neumann.backup import guard, retire
+from neumann.archive.targets import LATEST, Target, TargetKind
+from neumann.backup import admission, retire
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire
 from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import LATEST, Target, TargetKind
+from neumann.restore.execute import restore
+from neumann.restore.plan import Request, plan_restore
 from tests.backup.months import DAY, Months, files_in
 from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
 
@@ -120,7 +120,7 @@ def test_a_writer_proves_that_the_archived_log_is_a_prefix_of_its_own(twins):
     def check():
         log = clone.cluster.log
         writer = SimpleNamespace(has_log_point=lambda end: log.end_at(end.index) == end)
-        guard.admit(production.repository(), manifest, writer, protect="")
+        admission.admit(production.repository(), manifest, writer, protect="")
 
     check()
     write(production, 2, 2)  # earlier and shorter, so the backup alone shows no contradiction

@@ -10,7 +10,7 @@ import pytest
 
 from neumann import Repository
 from neumann.backup import extent, inventory, losses, manage, verify
-from neumann.backup.checks import read_checks
+from neumann.backup.check_records import read_checks
 from neumann.backup.copy import copy
 from neumann.backup.policy import DAY_NS
 from neumann.backup.repository import BACKUP, RepositoryFiles

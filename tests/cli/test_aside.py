@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from neumann.recovery import swap
-from neumann.recovery.targets import LATEST, parse_target
+from neumann.archive.targets import LATEST, parse_target
+from neumann.restore import swap
 from tests.cli.conftest import Admin
 from tests.recovery.test_restore import DISK, carry_out, recover, request
 from tests.recovery.test_timelines import number_of, restored

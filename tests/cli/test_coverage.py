@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.env.endpoint import Reply
+from neumann.cli.http_client import Reply
 from tests.cli.conftest import Admin, Server, run_admin
 from tests.recovery.world import segment_files
 
@@ -145,7 +145,7 @@ def test_a_wait_for_a_leader_ends_with_0_only_if_there_is_one(
     admin: Admin, monkeypatch: pytest.MonkeyPatch, leader: str, code: int
 ) -> None:
     status = {"verdict": "DOWN" if not leader else "DEGRADED", "reason": "as it is", "leader": leader}
-    monkeypatch.setattr("neumann.env.endpoint.Endpoint.get", lambda self, path: Reply(200, status, {}))
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, status, {}))
     assert admin("cluster-status", "--wait", "0.3", "--for", "leader").code == code
 
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from neumann.backends.router import Backends
-from neumann.checks.directory import verify_directory
 from neumann.cli import output
 from neumann.cli.commands import COMMON, COMPLETION_VARIABLE, HEADINGS, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
+from neumann.tools.verify_directory import verify_directory
 from tests.cli.conftest import Admin, Server
 from tests.procedures.cluster import BIN
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.directories import local
+from neumann.cli.options import local
 from tests.cli.conftest import NEUMANN, Server, run_admin
 
 

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from neumann.recovery import restore, swap
+from neumann.restore import execute, swap
 from neumann.snapshot import renames
 from tests.cli.conftest import Admin, files, until
 from tests.cli.test_offline import make_one_of_two, replay
@@ -67,7 +67,7 @@ def test_a_restore_that_did_not_begin(
     replay(admin, archive, root, "--until-name", "half")
     before = files(root / "raft")
     with monkeypatch.context() as patch:
-        interrupt(patch, restore, "replay_into", before=True)
+        interrupt(patch, execute, "replay_into", before=True)
         ended = admin("wal-replay", "--wal-dir", archive, "--data-dir", root, "--until-index", "3", "--yes")
     assert ended.code == 1
     assert "are unchanged" in ended.err

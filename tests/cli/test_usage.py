@@ -163,7 +163,7 @@ def test_another_server_answers(admin: Admin, data: bytes, code: int) -> None:
 def test_no_answer_to_a_write_leaves_its_outcome_unknown(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("neumann.env.endpoint._GRACE_S", 0.0)
+    monkeypatch.setattr("neumann.cli.http_client._GRACE_S", 0.0)
     with answering(b"") as url:
         ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2")
     assert ended.code == 8

@@ -14,11 +14,11 @@ from random import Random
 
 import pytest
 
-from neumann.checks.directory import verify_directory
 from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
-from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.tools.verify_directory import verify_directory
 from tests.node.nodes import keys_of, put
 from tests.sim.disk import SimDisk
 from tests.sim.loop import SimLoop

@@ -102,7 +102,7 @@ def test_threads_that_update_one_row_queue(tmp_path):
 
 async def test_open_deletes_overdue_rows(tmp_path, monkeypatch):
     clock = Clock()
-    monkeypatch.setattr("neumann.embedded.real_env", lambda: replace(real_env(), clock=clock))
+    monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
     async with neumann.open(tmp_path) as db:
         await db.batch([Put("t", f"{n}", n, expires_in=5) for n in range(2500)])
         await db.put("t", "later", 1, expires_in=1000)

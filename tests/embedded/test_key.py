@@ -10,7 +10,7 @@ import neumann.sync
 from neumann import Repository
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
-from neumann.backup.guard import refuse_clear_text
+from neumann.backup.admission import refuse_clear_text
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
 from neumann.protection.log_files import ensure_history

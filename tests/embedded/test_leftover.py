@@ -9,9 +9,9 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.backends.keys import create_key_file
+from neumann.embedded.leftover import Leftover, compare, set_aside
+from neumann.embedded.options import config_of
 from neumann.errors import WrongHistory, WrongKey
-from neumann.shared.leftover import Leftover, compare, set_aside
-from neumann.shared.options import config_of
 from tests.embedded.apps import cluster_settings, node_pid, until
 from tests.embedded.test_protect import keys
 

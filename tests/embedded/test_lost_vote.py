@@ -9,9 +9,9 @@ import sys
 import pytest
 
 import neumann.sync
-from neumann.checks.directory import verify_directory
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
+from neumann.tools.verify_directory import verify_directory
 
 
 def admin(*words):

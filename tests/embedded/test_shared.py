@@ -80,7 +80,7 @@ def test_a_store_that_is_never_closed_stops_with_its_program(tmp_path, shared):
 def test_plain_open_loads_no_server_code(tmp_path):
     code = "import neumann.sync, sys; neumann.sync.open(sys.argv[1]).put('t', 'k', 1); print(*sys.modules)"
     loaded = set(run(code, tmp_path).stdout.split())
-    assert not loaded & {"neumann.server", "neumann.env.attachment", "aiohttp", "click", "botocore"}
+    assert not loaded & {"neumann.server", "neumann.embedded.attachment", "aiohttp", "click", "botocore"}
     assert not (tmp_path / ".run").exists()
 
 
@@ -224,7 +224,7 @@ def test_a_failed_start_raises_the_error_of_the_node(tmp_path):
 
 
 def test_a_node_process_that_crashes_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr("neumann.shared.store._PROCESS", "neumann.missing")
+    monkeypatch.setattr("neumann.embedded.shared._PROCESS", "neumann.missing")
     with pytest.raises(NeumannError, match="ModuleNotFoundError"):
         neumann.sync.open(tmp_path, shared=True)
 

@@ -5,8 +5,8 @@ import select
 import socket
 from contextlib import ExitStack, closing
 
-from neumann.env import listen
 from neumann.env.tls import Certificates, Tls
+from neumann.server import listener as listen
 
 
 async def test_each_silent_connection_beyond_the_bound_ends_another(free_ports):

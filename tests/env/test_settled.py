@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from neumann.env.settled import settled
+from neumann.env.wait import settled
 
 
 async def test_a_future_has_a_time_limit() -> None:

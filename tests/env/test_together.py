@@ -7,7 +7,7 @@ from typing import Any
 
 import uvloop
 
-from neumann.env.together import Together
+from neumann.env.coalescing import Together
 
 
 class Counting:
@@ -27,7 +27,7 @@ class Counting:
 
 def test_the_writes_of_a_turn_leave_in_two_pieces(monkeypatch) -> None:
     turns = [1.0]
-    monkeypatch.setattr("neumann.env.together.monotonic", lambda: sum(turns))
+    monkeypatch.setattr("neumann.env.coalescing.monotonic", lambda: sum(turns))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_write_in_turns(turns))
 

@@ -6,15 +6,15 @@ from random import Random
 
 import pytest
 
+from neumann.archive.targets import LATEST
 from neumann.backends.router import Backends
 from neumann.backup import access, verify
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.policy import DAY_NS
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.restoring import prepare
-from neumann.recovery.plan import Request
-from neumann.recovery.restore import carry_out
-from neumann.recovery.targets import LATEST
+from neumann.restore.execute import carry_out
+from neumann.restore.plan import Request
 from tests.backends.memory import MemoryBackend
 from tests.faults.failing import FailingDisk, FailingStorage, Fault, files_of
 from tests.protection.sim.scenario import new_key_file

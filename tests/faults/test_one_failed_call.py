@@ -8,18 +8,18 @@ from random import Random
 
 import pytest
 
+from neumann.archive.targets import LATEST, parse_target
 from neumann.backends.router import Backends
 from neumann.backup import expire, inventory, losses, manage, verify
-from neumann.backup.checks import READ, Check, read_checks, write_check
+from neumann.backup.check_records import READ, Check, read_checks, write_check
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.policy import DAY_NS, Keep
 from neumann.backup.repository import BACKUP, RepositoryFiles
 from neumann.env.files import read_file, write_new
 from neumann.errors import NeumannError
 from neumann.format import names
-from neumann.recovery.targets import LATEST, parse_target
 from neumann.snapshot.publish import table_path
-from neumann.snapshot.segment_file import intact_frames
+from neumann.wal.segment_file import intact_frames
 from tests.faults.failing import sweep
 from tests.faults.site import LATER, NOW, Site, restore
 from tests.recovery.world import SECOND, T0, Cluster, rows_in

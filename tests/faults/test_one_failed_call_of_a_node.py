@@ -21,10 +21,10 @@ from neumann.config import (
     StoreConfig,
     WalConfig,
 )
+from neumann.embedded import leftover
 from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.protection import Protection
-from neumann.shared import leftover
 from tests.faults.failing import sweep
 from tests.faults.site import LATER, NOW, Site, restore
 from tests.node.nodes import keys_of, put

@@ -17,7 +17,7 @@ class Bug(NamedTuple):
 
 POLICY, EXPIRE, COPY = "backup/policy.py", "backup/expire.py", "backup/copy.py"
 LEADERSHIP, PROBE = "protection/leadership.py", "protection/probe.py"
-STREAM, WATCH = "protection/stream.py", "protection/watch.py"
+STREAM, WATCH = "protection/stream.py", "protection/monitor.py"
 EDGES, SIMULATED = "backup/test_edges.py::", "protection/test_simulated.py::"
 
 BUGS = (
@@ -79,7 +79,7 @@ BUGS = (
     ),
     Bug(
         "the oldest check of a backup counts instead of the newest",
-        "backup/checks.py",
+        "backup/check_records.py",
         "not check.error for check in reversed(checks)}",
         "not check.error for check in checks}",
         "backup/test_corrupt_records.py::test_a_corrupt_check_has_failed_until_a_later_one_passes",
@@ -93,14 +93,14 @@ BUGS = (
     ),
     Bug(
         "a new backup reuses a table file that is marked as corrupt",
-        "backup/create.py",
+        "backup/upload.py",
         "ref in found or path in marked:",
         "ref in found:",
         "backup/test_create.py::test_a_table_that_was_found_damaged_is_brought_again",
     ),
     Bug(
         "cleanup after a killed writer deletes a backup that has its manifest",
-        "backup/create.py",
+        "backup/upload.py",
         'if not repository.files.exists(f"{repository.location}/{folder}/{names.MANIFEST}"):',
         'if repository.files.exists(f"{repository.location}/{folder}"):',
         EDGES + "test_a_writer_killed_after_its_manifest_keeps_its_backup",
@@ -135,7 +135,7 @@ BUGS = (
     ),
     Bug(
         "a writer that cannot tell is refused",
-        "backup/guard.py",
+        "backup/admission.py",
         "writer.has_log_point(end) is False",
         "not writer.has_log_point(end)",
         EDGES + "test_a_writer_that_has_dropped_the_archived_log_is_admitted",
@@ -240,7 +240,7 @@ BUGS = (
     ),
     Bug(
         "a backup is written to a repository whose log has vanished",
-        "backup/guard.py",
+        "backup/admission.py",
         " or had_log(repository, history.timeline)",
         "",
         "backup/test_unreachable.py::test_no_backup_is_stored_beside_a_log_that_has_vanished",

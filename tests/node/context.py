@@ -11,9 +11,9 @@ from neumann.format.manifest import Manifest
 from neumann.format.message import Message, Status
 from neumann.format.names import Paths
 from neumann.format.special import Special
+from neumann.replica.context import Context, IoThreads
+from neumann.replica.metrics import Metrics
 from neumann.replica.replica import FailOnError
-from neumann.upkeep.context import Context, IoThreads
-from neumann.upkeep.metrics import Metrics
 from neumann.wal import Synced
 
 

@@ -25,9 +25,9 @@ from neumann.replica.log_time import LogTime
 from neumann.replica.opening import open_replica
 from neumann.replica.peers import Peers
 from neumann.replica.proposer import Proposer
+from neumann.replica.repair import ReplicaRepair, SealedSegments
 from neumann.replica.replica import make_core
 from neumann.runtime import real_env
-from neumann.upkeep.repair import ReplicaRepair, SealedSegments
 from tests.node.context import LoneContext
 from tests.node.nodes import config_of, one_node, put, unhandled_errors, until
 

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from neumann.archive import archiver
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.archive.read_back import read_back
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
@@ -24,8 +26,6 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
 from tests.node.nodes import (
     config_of,
     configs_of,

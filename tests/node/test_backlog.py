@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from neumann import config
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
 from neumann.node.node import Node
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
 from neumann.replica import applier
 from neumann.replica.applier import ArchiveLag
 from neumann.replica.replica import Replica

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import neumann
 from neumann.config import Config, WalConfig
-from neumann.embedded import EmbeddedStore
+from neumann.embedded.in_process import EmbeddedStore
 
 
 @contextmanager

@@ -48,7 +48,7 @@ async def beat(db: neumann.Store) -> None:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr("neumann.embedded.real_env", lambda: replace(real_env(), clock=clock))
+    monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
     return clock
 
 

@@ -12,8 +12,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, StorageFailed
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.recovery import adopt
-from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.restore import adopt
+from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.snapshot.publish import list_published
 from tests.node.nodes import config_of, configs_of, one_node, start, until

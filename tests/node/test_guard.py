@@ -8,7 +8,7 @@ import pytest
 
 from neumann.format.ids import Timeline
 from neumann.node import fencing, rejoin
-from neumann.node.guard import TimelineGuard
+from neumann.node.split_brain import TimelineGuard
 from neumann.node.startup import DiskState, PeerReport
 from tests.node.nodes import config_of, leads, one_node, until
 

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from neumann.archive.archiver import is_held
+from neumann.archive.targets import parse_target
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
-from neumann.recovery.adopt import empty_base
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.adopt import empty_base
+from neumann.restore.execute import restore
+from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import real_env
 from tests.node.nodes import config_of, one_node, until, write_rows
 from tests.node.test_archiving import archive_in, archiving, settings

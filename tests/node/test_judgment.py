@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from neumann.node.judgment import Holding, only_here, way_on
+from neumann.node.quorum_loss import Holding, only_here, way_on
 from neumann.node.startup import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 

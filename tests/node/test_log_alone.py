@@ -7,7 +7,7 @@ import pytest
 from neumann.errors import RefusedByState
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.server import rpc
 from tests.node.nodes import Running, config_of, configs_of, one_node, start, until, write_rows

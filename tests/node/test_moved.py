@@ -13,7 +13,7 @@ from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.node.startup import Action, DiskState, PeerReport, look
-from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.node.nodes import (
     Running,

@@ -26,10 +26,10 @@ from neumann.format.node_files import Identity
 from neumann.machine.state import MachineState
 from neumann.replica import reader
 from neumann.replica.reader import READ_INDEX, Reader
+from neumann.replica.repair import Repair
 from neumann.replica.responses import FutureSink
 from neumann.runtime import real_env
 from neumann.store.store import LsmTree
-from neumann.upkeep.repair import Repair
 from tests.node.context import LoneContext
 from tests.node.nodes import Running, cluster, leads, put, until, write_rows
 from tests.raft.build import core_with, frames, make_durable, vote_reply

@@ -16,9 +16,9 @@ from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.command import ABSENT, encode_put, pack_value
 from neumann.format.names import Paths
+from neumann.replica.metrics import Metrics
+from neumann.replica.repair import Repair, _CorruptFile
 from neumann.runtime import real_env
-from neumann.upkeep.metrics import Metrics
-from neumann.upkeep.repair import Repair, _CorruptFile
 from tests.node.nodes import TIMEOUT_S, cluster, leads, until
 from tests.node.test_repair import flip, tables, with_a_snapshot
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 import neumann
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
 from neumann.archive.push import push
 from neumann.backends.directory import DirectoryBackend
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format import names
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
 from neumann.replica import archiving
 from tests.node.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 

@@ -13,7 +13,7 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
 from neumann.node.rejoin import refusal
 from neumann.node.startup import Action, Data, Decision, DiskState, PeerReport, decide, look
-from neumann.recovery import adopt
+from neumann.restore import adopt
 from tests.recovery.world import Cluster, segment_files
 from tests.sim.disk import SimDisk
 

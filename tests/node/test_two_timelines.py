@@ -12,7 +12,7 @@ from neumann.config import Config, RaftConfig
 from neumann.env import net
 from neumann.errors import Unavailable
 from neumann.node import fencing, host
-from neumann.recovery.init_cluster import InitRequest, init_cluster
+from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.node.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
 from tests.ports import free_ports

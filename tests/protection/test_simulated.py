@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup import manage, verify
-from neumann.backup.checks import read_checks
+from neumann.backup.check_records import read_checks
 from neumann.format.status import Status
-from neumann.protection import leadership, watch
+from neumann.protection import leadership, monitor
 from neumann.protection.listings import Listings
 from neumann.protection.service import Protection
 from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
@@ -48,7 +48,7 @@ def test_a_fault_alone(fault):
     [
         ("blackout", leadership, "LAG_S_MAX", 1e9),
         ("emptied", leadership.Leadership, "_corruption", lambda self, view: ""),
-        ("staging", watch.Watch, "conflict", None),
+        ("staging", monitor.Watch, "conflict", None),
     ],
     ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],
 )
@@ -539,5 +539,5 @@ async def test_a_restored_cluster_does_not_start_an_archive_on_an_empty_mount_po
 def test_a_symbolic_link_into_the_data_directory_is_inside_it(tmp_path):
     (tmp_path / "data/backups").mkdir(parents=True)
     (tmp_path / "link").symlink_to(tmp_path / "data/backups")
-    assert watch._is_inside(f"{tmp_path}/link", f"{tmp_path}/data")
-    assert not watch._is_inside(f"{tmp_path}/data-backups", f"{tmp_path}/data")
+    assert monitor._is_inside(f"{tmp_path}/link", f"{tmp_path}/data")
+    assert not monitor._is_inside(f"{tmp_path}/data-backups", f"{tmp_path}/data")

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from neumann.archive.catalog import Catalog
 from neumann.errors import Unavailable
 from neumann.protection import log_files
-from neumann.recovery.catalog import Catalog
 from tests.backends.memory import FILE_SYSTEM, MemoryBackend
 from tests.protection.sim.scenario import new_key_file
 from tests.protection.test_simulated import BOTH, simulated

@@ -3,7 +3,7 @@
 A root cluster works, is restored to some moment, and continues as a child. Others are restored from it, from
 a child, or from an older timeline. All archive into one directory. `Branches.expected` works out the rows
 that a target must give, or the exit code that refuses it. It uses only the recorded truth (world.Cluster),
-and nothing of neumann/recovery.
+and nothing of neumann/restore.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import random
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from neumann.archive.targets import Target, TargetKind
 from neumann.env.interfaces import Disk
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from neumann.recovery.plan import Request
-from neumann.recovery.targets import Target, TargetKind
+from neumann.restore.plan import Request
 from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, Frame, Rows
 
 BAD_INPUT, BEYOND, AMBIGUOUS = 2, 3, 6

@@ -23,12 +23,12 @@ from collections import Counter
 from pathlib import Path
 
 from neumann.archive.sources import Source
+from neumann.archive.targets import Target, TargetKind, parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
-from neumann.recovery.path import survey
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import Target, TargetKind, parse_target
+from neumann.restore.execute import restore
+from neumann.restore.path import survey
+from neumann.restore.plan import Request, plan_restore
 from tests.recovery.branches import BEYOND, Branches, Line
 from tests.recovery.world import make_env, rows_in
 from tests.recovery.wrong_clocks import KINDS, WrongAnswer, run_clocks

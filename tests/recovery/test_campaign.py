@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from neumann.recovery import path, timelines
-from neumann.recovery.path import Stop
-from neumann.recovery.targets import Target
-from neumann.recovery.timelines import Position, Stretch
+from neumann.archive import timelines
+from neumann.archive.targets import Target
+from neumann.archive.timelines import Position, Stretch
+from neumann.restore import path
+from neumann.restore.path import Stop
 from tests.recovery.campaign import WrongAnswer, run_seed
 
 

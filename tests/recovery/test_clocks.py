@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.sources import Source
+from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.special import Marker, Noop
-from neumann.recovery.path import survey
-from neumann.recovery.plan import Plan, plan_restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.path import survey
+from neumann.restore.plan import Plan, plan_restore
 from tests.recovery.test_restore import by_time, carry_out, own, request
 from tests.recovery.world import SECOND, Cluster, Frame, make_env
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.errors import WrongHistory
 from neumann.format.names import Paths
-from neumann.recovery.plan import plan_restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.plan import plan_restore
 from neumann.store.manifests import load_newest
 from tests.recovery.test_restore import DISK, carry_out, own, recover, request
 from tests.recovery.world import Cluster, make_env

@@ -13,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
+from neumann.archive.targets import Target, TargetKind, parse_target
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import (
     ArchiveGap,
@@ -29,11 +32,8 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import prints_of
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
-from neumann.recovery.plan import Plan, Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import Target, TargetKind, parse_target
+from neumann.restore.execute import restore
+from neumann.restore.plan import Plan, Request, plan_restore
 from tests.recovery.world import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 
 DISK = RealDisk()

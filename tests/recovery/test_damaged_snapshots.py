@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
-from neumann.recovery.plan import plan_restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.plan import plan_restore
 from tests.recovery.test_restore import request
 from tests.recovery.world import Cluster, make_env, segment_files
 

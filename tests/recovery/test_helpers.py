@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.env import helpers, worker
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
 from neumann.format.command import encode_put
 from neumann.format.frame import Kind
 from neumann.format.table import Columns
-from neumann.recovery import replay
-from neumann.recovery.targets import parse_target
+from neumann.restore import replay
 from neumann.store.jobs import FLUSH_FRAMES, VERIFY
 from neumann.store.table_writer import write_runs
 from tests.procedures.process import own_children

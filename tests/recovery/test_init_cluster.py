@@ -18,9 +18,9 @@ from neumann.format import node_files
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
 from neumann.node.startup import Action, decide, look
-from neumann.recovery import swap
-from neumann.recovery.adopt import Fork, SoleVoter, adopt, empty_base, find_data, newest_data, write_member
-from neumann.recovery.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
+from neumann.restore import swap
+from neumann.restore.adopt import Fork, SoleVoter, adopt, empty_base, find_data, newest_data, write_member
+from neumann.restore.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
 from neumann.snapshot.publish import open_published
 from neumann.store.manifests import load_newest, write_manifest
 from neumann.wal.slots import TwoSlotFile

@@ -18,7 +18,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.format.names import Paths
-from neumann.recovery import swap
+from neumann.restore import swap
 from neumann.store.manifests import load_newest
 from tests.recovery.world import Cluster, Rows, rows_in
 

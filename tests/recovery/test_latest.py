@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.plan import Request, plan_restore
 from tests.recovery.test_restore import by_time, carry_out, request
 from tests.recovery.world import Cluster, make_env, rows_in, segment_files
 

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.sources import Source
+from neumann.archive.targets import Target, TargetKind, parse_target
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, WrongHistory
 from neumann.format.names import Paths
-from neumann.recovery.path import survey
-from neumann.recovery.plan import Plan, Request, plan_restore
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import Target, TargetKind, parse_target
+from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.path import survey
+from neumann.restore.plan import Plan, Request, plan_restore
 from neumann.snapshot.publish import list_published
 from neumann.store.manifests import load_newest
 from tests.recovery.world import SECOND, SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.recovery.targets import parse_target
+from neumann.archive.targets import parse_target
 from tests.recovery.test_restore import DISK, carry_out, request
 from tests.recovery.world import Cluster, copy_tree, rows_in
 

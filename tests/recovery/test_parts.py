@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.catalog import Catalog
+from neumann.archive.log_check import check_log
+from neumann.archive.search import Query, search
+from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.log_check import check_log
-from neumann.recovery.search import Query, search
-from neumann.recovery.targets import parse_target
-from neumann.snapshot.segment_file import intact_frames
+from neumann.wal.segment_file import intact_frames
 from tests.recovery.test_damage import plan
 from tests.recovery.test_restore import carry_out, request
 from tests.recovery.world import Cluster, Rows, rows_in

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.sources import Source
+from neumann.archive.targets import Target, parse_target
 from neumann.cli.replay import plan_json, plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
@@ -29,12 +30,11 @@ from neumann.format import names
 from neumann.format.names import Paths
 from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.special import Marker
-from neumann.recovery import replay
-from neumann.recovery.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.recovery.path import survey
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import Target, parse_target
+from neumann.restore import replay
+from neumann.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
+from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.path import survey
+from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
 from neumann.wal.slots import TwoSlotFile
 from tests.recovery.world import (

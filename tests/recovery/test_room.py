@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.execute import restore
+from neumann.restore.plan import Request, plan_restore
 from tests.recovery.test_restore import request
 from tests.recovery.world import SEGMENT_BYTES, Cluster, make_env, rows_in
 

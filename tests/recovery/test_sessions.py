@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from neumann.archive.targets import parse_target
 from neumann.format.frame import Kind
 from neumann.format.names import Paths
-from neumann.recovery.targets import parse_target
 from neumann.store.manifests import load_newest
 from tests.recovery.test_restore import DISK, recover
 from tests.recovery.world import Cluster

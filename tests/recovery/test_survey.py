@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.log_check import exit_code_of
 from neumann.archive.sources import Source
+from neumann.archive.targets import parse_target
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
-from neumann.recovery.log_check import exit_code_of
-from neumann.recovery.path import survey
-from neumann.recovery.plan import plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.execute import restore
+from neumann.restore.path import survey
+from neumann.restore.plan import plan_restore
 from tests.recovery.test_restore import DISK, carry_out, request
 from tests.recovery.world import SECOND, T0, Cluster, make_env, segment_files
 

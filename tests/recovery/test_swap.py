@@ -20,7 +20,7 @@ from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, InUse, NotFound, RefusedByState
 from neumann.format.names import Paths
-from neumann.recovery import swap
+from neumann.restore import swap
 from tests.sim.disk import SimCrash, SimDisk
 
 ROOT = "/data"
@@ -130,7 +130,7 @@ def test_a_killed_process_leaves_a_swap_that_the_next_finishes(tmp_path: Path) -
         import os, signal, sys
         from neumann.env.disk import RealDisk
         from neumann.format.names import Paths
-        from neumann.recovery import swap
+        from neumann.restore import swap
 
         class Killed(RealDisk):
             left = int(sys.argv[2])

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from neumann.archive.targets import Target, TargetKind, parse_target, parse_time
 from neumann.errors import BadInput
 from neumann.format.times import time_text
-from neumann.recovery.targets import Target, TargetKind, parse_target, parse_time
 
 HALF_PAST_TEN = 1_705_314_600_000_000_000
 HOUR = 3600 * 10**9

@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.catalog import Catalog
 from neumann.archive.sources import Source
+from neumann.archive.targets import LATEST, Target, parse_target
+from neumann.archive.timelines import lineage_of
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BadInput, BeyondArchive, WrongHistory
 from neumann.format import history as history_format
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from neumann.recovery import swap
-from neumann.recovery.catalog import Catalog
-from neumann.recovery.path import survey
-from neumann.recovery.plan import Plan, plan_restore
-from neumann.recovery.targets import LATEST, Target, parse_target
-from neumann.recovery.timelines import lineage_of
+from neumann.restore import swap
+from neumann.restore.path import survey
+from neumann.restore.plan import Plan, plan_restore
 from tests.recovery.test_restore import by_time, carry_out, own, recover, request
 from tests.recovery.world import SECOND, T0, Cluster, Peers, make_env, segment_files
 

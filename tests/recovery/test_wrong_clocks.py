@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.recovery import plan
+from neumann.restore import plan
 from tests.recovery.wrong_clocks import KINDS, WrongAnswer, run_clocks
 
 

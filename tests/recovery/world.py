@@ -28,7 +28,7 @@ from neumann.format.ids import Configuration, LogPoint
 from neumann.format.limits import SESSION_SERIALS_MAX
 from neumann.format.manifest import Archiving, Manifest, SessionRecord
 from neumann.format.names import Paths
-from neumann.recovery import adopt
+from neumann.restore import adopt
 from neumann.snapshot.publish import publish
 from neumann.snapshot.verify import open_view
 from neumann.store.manifests import load_newest, write_manifest

@@ -14,14 +14,14 @@ from collections import Counter
 from random import Random
 from typing import NamedTuple
 
+from neumann.archive.targets import parse_target
 from neumann.config import Config
 from neumann.errors import BeyondArchive, NeumannError
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import restore
-from neumann.recovery.targets import parse_target
+from neumann.restore.execute import restore
+from neumann.restore.plan import Request, plan_restore
 from tests.recovery.world import make_env, rows_in
 from tests.sim.loop import ProcessDied
 from tests.sim.settings import ARCHIVE, make_config

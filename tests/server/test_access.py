@@ -25,7 +25,6 @@ import neumann
 from neumann.cli import commands
 from neumann.config import ROLES, Config, SecurityConfig
 from neumann.env.tls import client_context
-from neumann.env.tokens import create_token, parse_tokens
 from neumann.errors import BadInput, ConfigError, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format import command, rpc
 from neumann.node.node import Node
@@ -36,6 +35,7 @@ from neumann.server.access import METHODS, Access, load
 from neumann.server.connections import Connections
 from neumann.server.reload import Reload
 from neumann.server.routes import routes_of
+from neumann.server.tokens import create_token, parse_tokens
 
 
 class Closed(NamedTuple):

@@ -15,12 +15,12 @@ import pytest
 from neumann.config import Config, LogConfig, SecurityConfig
 from neumann.errors import ConfigError, InUse
 from neumann.node.node import Node
+from neumann.replica.metrics import usage_of
 from neumann.runtime import real_env
 from neumann.server import admin
 from neumann.server.access import Access
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.reload import Reload
-from neumann.upkeep.metrics import usage_of
 from tests.protection import PROTECTION_METRICS
 from tests.server.conftest import Web, serving
 

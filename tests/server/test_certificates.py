@@ -19,10 +19,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from cryptography.x509.oid import NameOID
 
 import neumann
+from neumann.cli.certificates import create_certificates
+from neumann.cli.http_client import Endpoint
 from neumann.cli.security import check_files
 from neumann.config import SecurityConfig
-from neumann.env.certificates import create_certificates
-from neumann.env.endpoint import Endpoint
 from neumann.env.tls import client_context, load_certificates
 from neumann.errors import ConfigError, Unavailable
 from neumann.server.running import running

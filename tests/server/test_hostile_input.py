@@ -21,14 +21,14 @@ import aiohttp
 import msgpack
 import pytest
 
+from neumann.cli.http_client import Endpoint
 from neumann.config import LimitsConfig
-from neumann.env.endpoint import Endpoint
-from neumann.env.tokens import parse_tokens
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format import command, message, rpc, values
 from neumann.format.limits import KEY_BYTES_MAX
 from neumann.server import rpc as rpc_server
-from neumann.server.quick import _read_head
+from neumann.server.http_fast_path import _read_head
+from neumann.server.tokens import parse_tokens
 from tests.cli.conftest import Server
 from tests.query.state import State, ask
 from tests.server.conftest import serving

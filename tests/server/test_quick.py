@@ -12,7 +12,7 @@ import pytest
 from neumann.config import Config
 from neumann.replica.applier import Applier
 from neumann.server import connections
-from neumann.server.quick import QuickConnection
+from neumann.server.http_fast_path import QuickConnection
 from tests.server.conftest import Web, serving
 
 _LAST = b"GET /health/live HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n"

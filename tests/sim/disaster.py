@@ -13,12 +13,12 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
+from neumann.archive.targets import Target, parse_target
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
-from neumann.recovery import swap
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import RestoreReport, restore
-from neumann.recovery.targets import Target, parse_target
+from neumann.restore import swap
+from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
 from tests.sim.checkers.violation import require
 from tests.sim.disk import SimCrash

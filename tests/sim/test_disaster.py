@@ -10,8 +10,8 @@ from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
 from neumann.node import fencing
-from neumann.recovery.plan import Plan
-from neumann.recovery.restore import RestoreReport, restore
+from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.plan import Plan
 from tests.sim import disaster
 from tests.sim.checkers.violation import Violation
 from tests.sim.disaster import rejoin, strike

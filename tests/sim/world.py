@@ -21,8 +21,8 @@ from neumann.errors import Corrupt, NeumannError, NotFound
 from neumann.format import message
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
-from neumann.recovery import swap
 from neumann.replica.replica import Replica
+from neumann.restore import swap
 from tests.sim.checkers.archive import Archive
 from tests.sim.checkers.clients import Clients
 from tests.sim.checkers.committed import Committed

@@ -18,7 +18,7 @@ from neumann.format.manifest import Manifest
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_mark
-from neumann.recovery.adopt import empty_base, write_vote
+from neumann.restore.adopt import empty_base, write_vote
 from neumann.snapshot import install, renames
 from neumann.snapshot.publish import list_published, open_published, publish
 from neumann.snapshot.verify import open_view, verify_tables

@@ -18,7 +18,7 @@ from neumann.format.command import row_key
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.recovery.adopt import empty_base
+from neumann.restore.adopt import empty_base
 from neumann.snapshot import publish as publishing
 from neumann.snapshot.publish import audit, list_published, newest_complete, open_published, publish
 from neumann.snapshot.verify import open_view, verify_snapshot

@@ -9,15 +9,15 @@ from typing import Any
 
 import click
 
-from neumann.backup.guard import refuse_clear_text
+from neumann.backup.admission import refuse_clear_text
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import open_repository, repo_option
+from neumann.cli.http_client import Endpoint
+from neumann.cli.options import open_repository, repo_option
 from neumann.env import priority
 from neumann.env.clock import RealClock
-from neumann.env.endpoint import Endpoint
 from neumann.format.names import SNAPSHOTS
 from neumann.format.times import time_text
 

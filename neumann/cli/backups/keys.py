@@ -10,7 +10,7 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.repository import COPY
 from neumann.cli import settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import open_repository, repo_option
+from neumann.cli.options import open_repository, repo_option
 from neumann.errors import WrongKey
 
 _CREATED = """\

@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from neumann.archive.log_check import exit_code_of
+from neumann.archive.targets import parse_time
 from neumann.backup import listing, manage, retire
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire as run_expire
@@ -18,13 +20,11 @@ from neumann.backup.verify import QUICK
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import local, open_repository, repo_option, running_timeline
+from neumann.cli.options import local, open_repository, repo_option, running_timeline
 from neumann.config.keys import BackupConfig
 from neumann.errors import BadInput
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
-from neumann.recovery.log_check import exit_code_of
-from neumann.recovery.targets import parse_time
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 

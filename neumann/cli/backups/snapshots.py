@@ -9,7 +9,7 @@ import click
 from neumann.archive import sources
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import local, open_backends
+from neumann.cli.options import local, open_backends
 from neumann.snapshot import listing
 from neumann.snapshot.publish import list_published
 

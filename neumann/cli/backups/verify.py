@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from neumann.archive.log_check import exit_code_of
 from neumann.archive.sources import Source
 from neumann.backends.router import Backends
 from neumann.backup import verify as engine
@@ -17,11 +18,10 @@ from neumann.backup.textfile import write_textfile
 from neumann.backup.verify import Scope, Verification
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import open_repository, query_cluster, repo_option
+from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.env import priority
 from neumann.format.times import time_text
-from neumann.recovery.coverage import NO_CLUSTER
-from neumann.recovery.log_check import exit_code_of
+from neumann.restore.coverage import NO_CLUSTER
 from neumann.runtime import file_env
 
 

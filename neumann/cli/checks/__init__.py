@@ -1,1 +1,1 @@
-"""Commands that check files. The checks themselves are in neumann/checks/."""
+"""Commands that check files. The checks themselves are in neumann/tools/."""

@@ -11,20 +11,10 @@ from click.core import ParameterSource
 
 from neumann.archive.sources import directory
 from neumann.backup.verify import CHECKSUMS
-from neumann.checks.directory import Corruption, Report, verify_directory
-from neumann.checks.state import (
-    Reference,
-    State,
-    check_content,
-    check_directory,
-    check_layout,
-    check_snapshot,
-    read_reference,
-)
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, key_option, subcommand
-from neumann.cli.directories import (
+from neumann.cli.options import (
     local,
     open_backends,
     open_repository,
@@ -38,8 +28,18 @@ from neumann.errors import (
 )
 from neumann.format.names import Paths
 from neumann.format.times import time_text
-from neumann.recovery.replay import ContentSummary
+from neumann.restore.replay import ContentSummary
 from neumann.snapshot.verify import Summary, summarize
+from neumann.tools.verify_directory import Corruption, Report, verify_directory
+from neumann.tools.verify_state import (
+    Reference,
+    State,
+    check_content,
+    check_directory,
+    check_layout,
+    check_snapshot,
+    read_reference,
+)
 
 _POLL_S = 0.2
 _INTACT = "no corruption found"

@@ -12,7 +12,7 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge

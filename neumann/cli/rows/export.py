@@ -12,18 +12,18 @@ import click
 
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import (
+from neumann.cli.offline import open_state
+from neumann.cli.options import (
     ArchiveOptions,
     TargetOptions,
     archive_options,
     target_options,
 )
-from neumann.cli.offline import open_state
 from neumann.cli.rows.node_rows import NodeRows, count
-from neumann.env.streams import private_output
 from neumann.progress import no_progress
-from neumann.transfer.export import export_rows
-from neumann.transfer.sources import Source
+from neumann.tools.export_rows import export_rows
+from neumann.tools.export_sources import Source
+from neumann.tools.streams import private_output
 
 
 @subcommand("export")

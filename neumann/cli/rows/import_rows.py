@@ -15,8 +15,8 @@ from neumann.cli.rows.node_rows import NodeRows, count
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
 from neumann.progress import no_progress
-from neumann.transfer.importing import Counts, Import
-from neumann.transfer.records import Notice, Reading
+from neumann.tools.import_records import Notice, Reading
+from neumann.tools.import_rows import Counts, Import
 
 _BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
 

@@ -13,14 +13,14 @@ from email.utils import parsedate_to_datetime
 from typing import Any
 from urllib.parse import quote
 
+from neumann.archive.targets import parse_time
 from neumann.cli.call import Call
-from neumann.env.endpoint import Reply
+from neumann.cli.http_client import Reply
 from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.limits import COMMAND_BYTES_MAX
 from neumann.format.times import NS_PER_S
-from neumann.recovery.targets import parse_time
-from neumann.transfer.importing import Put
-from neumann.transfer.sources import Row, SourceTime
+from neumann.tools.export_sources import Row, SourceTime
+from neumann.tools.import_rows import Put
 
 _PAGE_ROWS = 1000
 _RETRY_S = 0.2

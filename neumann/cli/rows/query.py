@@ -10,8 +10,8 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.directories import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.offline import open_state
+from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.errors import TooLarge
 from neumann.format import values
 from neumann.query.statement import warnings_of

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from neumann.backends.keys import create_key_file
-from neumann.backup import guard, retire, verify
+from neumann.backup import admission, retire, verify
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.status import Status
@@ -177,7 +177,7 @@ class Scenario:
         if "--init" in remedy:
             assert world.capabilities.directories and status.protection.broken
             writer = SimpleNamespace(has_log_point=lambda point: None)
-            guard.admit(
+            admission.admit(
                 world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True
             )
         elif "move all its files" in remedy:

@@ -5,6 +5,7 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
+from neumann.archive.targets import LATEST
 from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
 from neumann.config import (
@@ -21,9 +22,8 @@ from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
 from neumann.protection import Protection, jobs
-from neumann.recovery.plan import Request, plan_restore
-from neumann.recovery.restore import carry_out
-from neumann.recovery.targets import LATEST
+from neumann.restore.execute import carry_out
+from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import file_env
 from neumann.store.manifests import load_newest
 from neumann.store.table_reader import Table

@@ -1,0 +1,119 @@
+"""Checks that a cluster may store a backup in a repository, before anything is written there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+from shlex import quote
+from typing import Any, Protocol
+
+from neumann.archive.catalog import Catalog
+from neumann.archive.contradiction import contradiction
+from neumann.backends.base import Backend
+from neumann.backends.router import Backends
+from neumann.backup.extent import had_log
+from neumann.backup.header_cache import open_log
+from neumann.backup.repository import RepositoryFiles
+from neumann.backup.upload import check_owner
+from neumann.errors import NeumannError, RefusedByState, WrongHistory, WrongKey
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format.ids import LogPoint, Timeline
+from neumann.format.manifest import Manifest
+
+_EMBEDDED_ID = "embedded"
+"""The default id of an embedded node, which is all that identifies one of 0.3.0."""
+
+
+def lost_history(location: str, timeline: Timeline) -> RefusedByState:
+    """The error for a directory that has lost the history file of the cluster's timeline."""
+    return RefusedByState(
+        f"{location} has lost {names.WAL}/{names.history_name(timeline)}: its volume may not be mounted",
+        remedy=f"mount it, or start again there: neumann-admin backup-create --init --repo {quote(location)}",
+    )
+
+
+class Writer(Protocol):
+    """The cluster that wants to store a backup."""
+
+    def has_log_point(self, point: LogPoint) -> bool | None:
+        """Whether the cluster's log has a frame that ends at this point. None if it cannot tell."""
+
+    def flush_archive(self) -> bool:
+        """Wait until the log is archived up to now. False if the cluster does not archive its log."""
+
+
+def admit(
+    repository: RepositoryFiles, manifest: Manifest, writer: Writer, *, protect: str, init: bool = False
+) -> None:
+    """Run all checks for the backup with this manifest. `protect` is the cluster's `[backup] protect`.
+
+    `init` writes the history file instead of requiring it, so that archiving can resume.
+    """
+    catalog, history = open_log(repository), manifest.history
+    for other in catalog.cluster_ids() - {history.cluster_id}:
+        raise WrongHistory(
+            f"{repository.location} has the log of cluster {other.hex()}, not of {history.cluster_id.hex()}",
+            remedy="give each cluster its own repository",
+        )
+    _check_prefix(catalog, manifest, writer)
+    backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
+    if init:
+        check_owner(repository, manifest)
+        repository.write(path, history_format.encode(history))
+    elif backend.capabilities.directories and not backend.exists(path):
+        # Writing to an empty mount point would fill the wrong disk and hide the loss.
+        is_archive = protect == repository.location and manifest.archiving.on
+        if is_archive and manifest.archiving.through <= history.base.index:
+            writer.flush_archive()  # archiving has only just started, and its first upload may be pending
+        is_expected = (
+            is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
+        )
+        if is_expected and not backend.exists(path):
+            raise lost_history(repository.location, history.timeline)
+
+
+def refuse_clear_text(
+    backends: Backends, target: Backend, folder: str, status: Mapping[str, Any], *, is_local: bool = False
+) -> None:
+    """For a writer that has no key and did not ask for clear text: WrongKey if the node with this `status`
+    has a key, and protects itself at `target`. For an embedded node also if `folder` there is still empty:
+    its key is in no configuration file. `is_local` says that the node was reached through its directory."""
+    protect = (status.get("archive", {}).get("protect") or {}).get("place", "")
+    is_own = protect and target.location in (protect, f"{protect}/{names.WAL}")
+    is_embedded = status.get("is_embedded", is_local or status.get("served_by") == _EMBEDDED_ID)
+    if (key_file := status.get("encryption_key_file")) is None:  # a node of 0.3.0
+        may_have_key = is_embedded and protect and not _shows_clear_text(backends, protect)
+    else:
+        may_have_key = key_file
+    if may_have_key and (is_own or (is_embedded and not target.list(folder, limit=1))):
+        has = "has" if key_file else "may have"
+        raise WrongKey(
+            f"refusing to write clear text to {target.location}: the node {has} an encryption key",
+            remedy="give --encryption-key-file FILE (in Python, encryption_key_file=), or '' for clear text",
+        )
+
+
+def _shows_clear_text(backends: Backends, location: str) -> bool:
+    """Whether this repository is known to be unencrypted. This machine may have no access to it."""
+    try:
+        listed = backends.backend(location).list()
+    except (NeumannError, OSError):
+        return False
+    return names.ENCRYPTED not in listed and not listed.keys().isdisjoint([names.WAL, names.SNAPSHOTS])
+
+
+def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
+    """Raise WrongHistory unless the repository's log on this timeline is a prefix of the cluster's own.
+
+    A log point has a checksum of all entries up to it, so comparing the last one is enough. If the cluster
+    has dropped that part of its log, only the backup itself can be compared.
+    """
+    timeline = manifest.history.timeline
+    ends = [catalog.scan(last, bodies=False).last for last in islice(catalog.newest_first(timeline), 1)]
+    if contradiction(catalog, manifest) or any(writer.has_log_point(end) is False for end in ends):
+        raise WrongHistory(
+            f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "
+            "cluster's log, so two copies of one cluster use that repository",
+            remedy="give each copy its own repository; create copies with wal-replay --as-new-cluster",
+        )

@@ -1,0 +1,318 @@
+"""The directories that commands work on without a server: an archive, and the data directory of a node.
+
+Each comes from the flags, else from the configuration. A node's name may also come from its directory.
+Functions import what only they need: wal-push runs for every segment and must start fast.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import re
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from neumann.backends.location import resolve
+from neumann.backends.router import Backends
+from neumann.cli import settings
+from neumann.cli.call import Call, key_option
+from neumann.config import Config, NodeConfig
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
+from neumann.env.owner import check_links, give_to_owner
+from neumann.errors import BadInput, ConfigError, Corrupt, NeumannError, Unavailable
+from neumann.format.names import Paths
+
+if TYPE_CHECKING:
+    from neumann.archive.sources import Source
+    from neumann.archive.targets import Target
+    from neumann.backup.repository import RepositoryFiles
+    from neumann.restore.coverage import ClusterView
+
+_ASK_TIMEOUT_S = 3.0
+_TOKEN_BYTES = 8
+_ARCHIVE_OPTIONS = (
+    click.option(
+        "--repo", metavar="R", help="Repository with wal/ and snapshots/: DIR, HOST:PATH or s3://BUCKET/..."
+    ),
+    click.option("--wal-dir", metavar="W", help="Archive of the log."),
+    click.option("--snapshot-dir", metavar="S", help="Published snapshots, with --wal-dir."),
+    key_option,
+)
+_TARGET_OPTIONS = (
+    click.option(
+        "--until",
+        metavar="TIME|latest",
+        help='A time with its zone, or like "10 minutes ago". Entries of exactly this time are included.',
+    ),
+    click.option("--until-index", type=click.IntRange(0), metavar="N", help="The last entry to restore."),
+    click.option("--until-name", metavar="NAME", help="A restore point, or the name or id of a backup."),
+    click.option("--exclusive", is_flag=True, help="Stop just before the target."),
+    click.option(
+        "--timeline",
+        default="",
+        metavar="T",
+        help="The timeline to follow, if history has forked or the archive holds two clusters.",
+    ),
+)
+_NODE_OPTIONS = (
+    click.option("--data-dir", metavar="DIR", help="Data directory. Default: the configured one."),
+    click.option(
+        "--node-id",
+        metavar="ID",
+        help="Name of the node. Default: the configured one, or that of the directory.",
+    ),
+    click.option("--advertise", metavar="H:P", help="Address that peers dial. Default: as configured."),
+)
+
+
+def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any:
+    """Add these options. `function` gets them as one parameter `name`, a `group`."""
+
+    @functools.wraps(function)
+    def run(*args: Any, **given: Any) -> None:
+        values = [given.pop(field) for field in group._fields]
+        function(*args, **given, **{name: group(*values)})
+
+    for option in reversed(options):
+        run = option(run)
+    return run
+
+
+@contextlib.contextmanager
+def open_backends() -> Iterator[Backends]:
+    """Access to files here, on other hosts and in object stores, while the `with` block runs."""
+    found = Backends(RealDisk())
+    try:
+        yield found
+    finally:
+        found.close()
+
+
+def local(path: str | None) -> str:
+    """An absolute path, from the working directory. `host:path` and URLs stay as they are; "" for none.
+
+    What is read there may have been made by anybody. So no link in it may lead out of it.
+    """
+    found = resolve_location(path)
+    if found.startswith("/"):
+        check_links(found, "name the directory that it leads to: --wal-dir, --snapshot-dir", _OF_ARCHIVES)
+    return found
+
+
+_OF_ARCHIVES = re.compile(
+    r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
+)
+"""What may be in a directory that is read. A person may keep other things beside it."""
+
+
+def resolve_location(path: str | None) -> str:
+    """The same as `local`, for a destination."""
+    return resolve(path) if path else ""
+
+
+# --- an archive ----------------------------------------------------------------------------------
+
+
+class ArchiveOptions(NamedTuple):
+    """--repo, --wal-dir and --snapshot-dir, as they were typed."""
+
+    repo: str | None = None
+    wal_dir: str | None = None
+    snapshot_dir: str | None = None
+
+    @property
+    def is_given(self) -> bool:
+        """Whether any of them was given."""
+        return self != ArchiveOptions()
+
+
+archive_options = functools.partial(_with, _ARCHIVE_OPTIONS, "archive", ArchiveOptions)
+
+
+class TargetOptions(NamedTuple):
+    """The recovery target, as it was given, and the timeline."""
+
+    until: str | None = None
+    until_index: int | None = None
+    until_name: str | None = None
+    exclusive: bool = False
+    timeline: str = ""
+
+    @property
+    def is_given(self) -> bool:
+        """Whether any of them was given."""
+        return self != TargetOptions()
+
+    def parse(self, backup: str | None = None) -> Target:
+        """BadInput unless there is exactly one target."""
+        from neumann.archive.targets import parse_target
+
+        named = self.until, self.until_index, self.until_name
+        return parse_target(*named, self.exclusive, backup=backup, now_ns=time.time_ns())
+
+
+target_options = functools.partial(_with, _TARGET_OPTIONS, "target", TargetOptions)
+
+
+def configured_repo(call: Call, archive: ArchiveOptions) -> str:
+    """--repo. Without --repo and --wal-dir, [backup] repo of the configuration; "" if there is none. That one
+    is the operator's own, and may be built with links."""
+    if archive.repo or archive.wal_dir or call.config is None:
+        return local(archive.repo)
+    return resolve_location(call.config.backup.repo)
+
+
+def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
+    """The directories of an archive. BadInput or NotFound if they are none."""
+    from neumann.archive.sources import source
+
+    repo, wal_dir, snapshot_dir = configured_repo(call, archive), archive.wal_dir, archive.snapshot_dir
+    if repo:
+        files.repository(repo, call.key_file)
+    return source(files, repo=repo, wal_dir=local(wal_dir), snapshot_dir=local(snapshot_dir))
+
+
+def repo_option(function: Any) -> Any:
+    """Add --repo and --encryption-key-file."""
+    text = "Repository: DIR, HOST:PATH or s3://BUCKET/... Default: the configured one."
+    return click.option("--repo", metavar="R", help=text)(key_option(function))
+
+
+@contextlib.contextmanager
+def open_repository(call: Call, repo: str | None, *, create: bool = False) -> Iterator[RepositoryFiles]:
+    """The repository of backups in --repo, or the configured one, while the `with` block runs."""
+    from neumann.backup.repository import RepositoryFiles
+    from neumann.env.clock import RealEntropy
+
+    name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
+    if not name:
+        raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
+    with open_backends() as files:
+        if create:
+            files.backend(name).make_directory()
+        yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES), call.key_file)
+
+
+@contextlib.contextmanager
+def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFiles | None]]:
+    """What a restore reads from: the repository `repo`, or with "" the directories of --wal-dir."""
+    if repo:
+        with open_repository(call, repo) as repository:
+            yield repository.files, repository
+    else:
+        with open_backends() as files:
+            yield files, None
+
+
+def query_cluster(call: Call) -> ClusterView:
+    """What the configured node knows about its archive: from its status, or else from its data directory."""
+    from neumann.restore.coverage import NO_CLUSTER, ClusterView, archived_in, archived_on_disk
+
+    if call.admin is None and call.config is None and call.node_dir is None:
+        return NO_CLUSTER
+    try:
+        status = replace(call, timeout_s=min(call.timeout_s, _ASK_TIMEOUT_S)).node.get("/admin/status").body
+        if "cluster_id" in status:
+            is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
+            return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)
+        failure: NeumannError = Unavailable("the node is not a member of a cluster")
+    except NeumannError as error:
+        failure = error
+    stored = archived_on_disk(RealDisk(), Paths(call.config.node.data_dir)) if call.config else None
+    return ClusterView(stored, is_running=False, failure=failure)
+
+
+def running_timeline(call: Call) -> str:
+    """The timeline of the running cluster, or "". Warns if a node is there and refuses the request."""
+    cluster = query_cluster(call)
+    if cluster.refusal is not None:
+        call.note(f"the timeline of the running cluster is unknown: {cluster.refusal}")
+    return cluster.timeline
+
+
+# --- a node --------------------------------------------------------------------------------------
+
+
+class NodeOptions(NamedTuple):
+    """--data-dir, --node-id and --advertise, as they were typed."""
+
+    data_dir: str | None = None
+    node_id: str | None = None
+    advertise: str | None = None
+
+
+node_options = functools.partial(_with, _NODE_OPTIONS, "node", NodeOptions)
+if_log_end_option = click.option(
+    "--if-log-end",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Abort unless the last log index is N. Guards against running outdated recovery instructions.",
+)
+
+
+class LocalNode(NamedTuple):
+    """A node on this machine: its directory, name and peers, and the configuration for its files."""
+
+    data_dir: str
+    node_id: str
+    address: str
+    peers: Mapping[str, str]
+    config: Config
+
+
+def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> LocalNode:
+    """The node to work on. ConfigError if it is `needed`, and its directory or name is unknown."""
+    config = call.config or Config(node=NodeConfig(id=""))
+    own = config.node
+    if needed and node.data_dir is None and call.config is None:
+        raise ConfigError("no data directory is named", remedy="give --data-dir, or --config FILE")
+    root = settings.absolute(node.data_dir or own.data_dir)
+    node_id = node.node_id or own.id or _node_id_in(root)
+    if needed and not node_id:
+        raise ConfigError("this node has no name", remedy="give --node-id, or --config FILE")
+    peers = {name: address for name, address in own.peers.items() if name != node_id}
+    return LocalNode(root, node_id or "n1", node.advertise or own.advertise, peers, config)
+
+
+@contextlib.contextmanager
+def changing(root: str) -> Iterator[None]:
+    """Around work that replaces the state in a data directory: Ctrl-C says whether that was done.
+    Refused where a link leads out of the directory."""
+    check_links(root)
+    before = _member_in(root)
+    try:
+        yield
+    except KeyboardInterrupt:
+        paths, now = Paths(root), _member_in(root)
+        if RealDisk().exists(paths.journal):
+            text, remedy = f"the state in {root} is being replaced", "start the node: it finishes that first"
+        elif now == before:
+            text, remedy = f"raft/ and store/ of {root} are unchanged", "run the command again"
+        else:
+            text = f"it was done: raft/ and store/ of {root} are replaced"
+            remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
+            give_to_owner(root)
+        raise NeumannError(f"interrupted; {text}", remedy=remedy) from None
+
+
+def _member_in(root: str) -> bytes:
+    """The identity of the member whose state lies there; b"" for none. Each new state has another one."""
+    paths = Paths(root)
+    try:
+        return read_file(RealDisk(), paths.identity) if RealDisk().exists(paths.vote) else b""
+    except (OSError, Corrupt):
+        return b""
+
+
+def _node_id_in(root: str) -> str:
+    from neumann.restore.adopt import read_identity
+
+    try:
+        return read_identity(RealDisk(), Paths(root)).node_id
+    except FileNotFoundError:
+        return ""

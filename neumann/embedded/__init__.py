@@ -1,0 +1,29 @@
+"""`neumann.open`: a store whose node runs in this process, or in a node process.
+
+A store that several processes share, or that has peers or backups, runs its node in a node process. An
+application that blocks its event loop or holds the GIL would otherwise cause elections, and the node must
+outlive any one web worker.
+
+options.py       the arguments of `neumann.open`, validated
+in_process.py    `EmbeddedStore`: the node runs on the caller's event loop
+shared.py        `SharedStore`: a client of the node process, over a Unix socket
+closing.py       the last upload at close
+leftover.py      compares a directory from an earlier run with the repository
+attachment.py    starts and supervises the node process; env/local.py has its files
+node_process.py  the node process
+control.py       its attached applications
+admin_socket.py  its HTTP API, for neumann-admin
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name != "EmbeddedStore":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from neumann.embedded.in_process import EmbeddedStore  # a shared store does not load the node
+
+        return EmbeddedStore

@@ -1,0 +1,278 @@
+"""The node process of a shared store. attachment.py starts it, and it ends with its last application."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import logging
+import shlex
+import sys
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, NoReturn
+
+import msgpack
+import uvloop
+
+from neumann.config import Config
+from neumann.embedded import leftover
+from neumann.embedded.admin_socket import serve_admin_socket
+from neumann.embedded.attachment import FAILED, READY, STARTING, STOPPED, WAITING
+from neumann.embedded.closing import require_last_upload
+from neumann.embedded.control import LINGER_S, Applications
+from neumann.embedded.in_process import explain_lock
+from neumann.embedded.options import config_of
+from neumann.env import daemon, local
+from neumann.env.io_thread import RealIoThread
+from neumann.errors import (
+    DiskFull,
+    InUse,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    StorageFailed,
+    Unavailable,
+    WrongHistory,
+)
+from neumann.format.rpc import error_to_wire
+from neumann.node.node import Node
+from neumann.server.running import Running, running
+
+log = logging.getLogger(__name__)
+
+_HEARTBEAT_S = 1.0
+_FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
+_COMPARE_S = 15.0
+"""How long a repository that does not respond delays the start of an existing directory."""
+
+
+def main(control_fd: int, lock_fd: int) -> None:
+    """Run the node that standard input describes."""
+    faulthandler.enable()  # standard error is the only trace of a crash
+    uvloop.run(_main(control_fd, lock_fd, msgpack.unpackb(sys.stdin.buffer.read())))
+
+
+async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
+    identity, rank, data_dir, node_id, settings, restore_if_missing, *rest = request
+    is_opening = rest == [True]  # release 0.3.0 does not send it
+    applications = Applications(identity, tuple(rank))
+    logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
+    daemon.on_stop_signals(applications.stop.set)
+    daemon.on_reload_signal(lambda: None)
+    loop = asyncio.get_running_loop()
+    listening = daemon.take_over(control_fd, lock_fd)
+    _control = await loop.create_unix_server(applications.accept, sock=listening)  # closes if it is collected
+    exit_if_replaced = daemon.replacement_guard(data_dir)
+    guard = loop.create_task(_when_set(applications.stop, exit_if_replaced))  # waits first, so runs first
+    heartbeat = loop.create_task(_send_heartbeats(applications))
+    try:
+        # A start can fail fast, and the error is for the application.
+        await _unless_stopped(applications, applications.first_attached.wait())
+        if not applications.first_attached.is_set():
+            log.error("no application attached within %g s", LINGER_S)
+        config = daemon.with_open_files(config_of(data_dir, node_id, settings))
+        if restore_if_missing and is_opening:  # a restart must not replace it under a running application
+            await _unless_stopped(applications, _replace_leftover(config))
+        if not await _run(config, applications, heartbeat):
+            if not restore_if_missing:
+                raise _empty_beside_backups(config)
+            await _unless_stopped(applications, RealIoThread("restore").run(partial(_restore, config)))
+            if not await _run(config, applications, heartbeat):
+                raise _empty_beside_backups(config)
+        applications.announce(STOPPED)
+    except Exception as error:
+        applications.stop.set()
+        applications.announce(FAILED, error_to_wire(_as_ours(error)))
+    heartbeat.cancel()
+    guard.cancel()
+    exit_if_replaced()
+    for name in local.SOCKETS:
+        local.remove(data_dir, name)
+    await applications.flush_connections()
+    daemon.exit_now()
+
+
+async def _when_set(event: asyncio.Event, call: Callable[[], None]) -> None:
+    await event.wait()
+    call()
+
+
+async def _send_heartbeats(applications: Applications) -> None:
+    while True:
+        await asyncio.sleep(_HEARTBEAT_S)
+        applications.announce(STARTING)
+
+
+async def _unless_stopped(applications: Applications, work: Coroutine[Any, Any, object]) -> None:
+    tasks = [asyncio.ensure_future(work), asyncio.ensure_future(applications.stop.wait())]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        if not task.cancel():
+            task.result()
+
+
+class _Settings:
+    """A reload keeps the settings, and reads the certificates and token files again."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+
+    def read(self) -> Config:
+        return self._config
+
+    def begin_log(self, config: Config) -> None:
+        """The application's logging configuration applies."""
+
+
+async def _run(config: Config, applications: Applications, heartbeat: asyncio.Task[None]) -> bool:
+    """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
+    if applications.stop.is_set():
+        return True
+    async with running(config, bootstrap=True, settings=_Settings(config)) as server:
+        node = server.node
+        if not config.node.others:  # no peer could end a wait
+            if node.host.decision.has_backups:
+                return False
+            node.host.refuse_member_of_cluster()
+            await node.barrier()
+            await node.host.running_replica().expiry.catch_up()
+        daemon.on_reload_signal(server.reload.on_sighup)
+        daemon.tune_collector()
+        heartbeat.cancel()
+        await _serve(server, applications)
+        check_last_upload = require_last_upload(node)
+    check_last_upload()
+    return True
+
+
+async def _serve(server: Running, applications: Applications) -> None:
+    loop = asyncio.get_running_loop()
+    listening = local.listen(server.node.config.node.data_dir, local.RPC)
+    rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
+    server.node.host.spawn(_report_readiness(server.node, applications))
+    server.node.host.spawn(serve_admin_socket(server))
+    server.node.host.spawn(_stop_without_sockets(server.node, applications))
+    with contextlib.closing(rpc_server):
+        await server.until(applications.stop)
+
+
+async def _stop_without_sockets(node: Node, applications: Applications) -> None:
+    """No application could connect any more. Those that are attached start a new node process."""
+    run = local.run_directory(node.paths.root)
+    while not applications.stop.is_set():
+        await asyncio.sleep(_READY_POLL_S)
+        with contextlib.suppress(OSError):  # a failed lookup is not a deletion
+            names = await node.host.io_thread.run(partial(node.env.disk.list, run))
+            if missing := set(local.SOCKETS) - set(names):
+                log.warning("the node process stops: %s/%s was deleted", run, min(missing))
+                applications.stop.set()
+
+
+async def _report_readiness(node: Node, applications: Applications) -> None:
+    while True:
+        if (problem := _problem(node)) is None:
+            applications.announce(READY)
+        else:
+            applications.announce(WAITING, error_to_wire(problem))
+            await _promote_last_learner(node)
+        await asyncio.sleep(_READY_POLL_S if problem is None else _FORMING_POLL_S)
+
+
+def _problem(node: Node) -> NeumannError | None:
+    """Why the store is not ready. A forming cluster serves with one voter, which is too few."""
+    serves, reason, remedy = node.serving()
+    if node.host.decision.has_backups:
+        return _empty_beside_backups(node.config)
+    if not serves or node.replica is None:
+        return Unavailable(reason, remedy=remedy)
+    raft, own = node.replica.raft, node.config.node
+    voters, peers = raft.configuration.voters, {own.id, *own.peers}
+    if len(voters) // 2 < len(peers) // 2:
+        return Unavailable(
+            f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
+            remedy=f"start {', '.join(sorted(peers - set(voters)))}, or correct peers",
+        )
+    return None
+
+
+async def _promote_last_learner(node: Node) -> None:
+    """The leader promotes learners in pairs, which would leave an even number of peers one voter short."""
+    replica, count = node.replica, len(node.config.node.others) + 1
+    if replica is None or not replica.leads or count % 2 or not node.config.raft.auto_promote:
+        return
+    configuration = replica.raft.configuration
+    if len(configuration.voters) == count - 1:
+        for learner in filter(replica.membership.has_caught_up, configuration.learners[:1]):
+            with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
+                await node.member_promote(learner)
+
+
+async def _replace_leftover(config: Config) -> None:
+    root, thread = config.node.data_dir, RealIoThread("leftover")
+    try:
+        async with asyncio.timeout(_COMPARE_S):
+            state = await thread.run(partial(leftover.compare, config))
+    except TimeoutError:
+        log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)
+        return
+    if state is leftover.Leftover.EMPTY:
+        await thread.run(partial(leftover.set_aside, root))
+        await thread.run(partial(_restore, config))
+    elif state is leftover.Leftover.OUTDATED:
+        try:
+            await thread.run(partial(_restore, config, "outdated, and its state moves to aside/"))
+        except (DiskFull, InUse):
+            raise
+        except NeumannError as error:
+            log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
+    thread.close()
+
+
+def _restore(config: Config, why: str = "empty") -> None:
+    from neumann.repository import Repository
+
+    own, backup = config.node, config.backup
+    log.warning("%s is %s: restoring the latest state from %s", own.data_dir, why, backup.protect)
+    repository = Repository(backup.protect, encryption_key_file=backup.encryption_key_file)
+    try:
+        repository.restore(own.data_dir, until="latest", node_id=own.id)
+    except WrongHistory as error:
+        if isinstance(timelines := error.detail.get("timelines"), list):
+            where = ["--repo", backup.protect]
+            if backup.encryption_key_file:
+                where += ["--encryption-key-file", backup.encryption_key_file]
+            error.remedy = "two instances have written to this repository; " + "; ".join(
+                f"to keep {kept}: neumann-admin timeline-retire "
+                + shlex.join([*(other for other in timelines if other != kept), *where])
+                for kept in timelines
+            )
+        raise
+    except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
+        error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
+        raise
+
+
+def _empty_beside_backups(config: Config) -> NeumannError:
+    own, repository = config.node, config.backup.protect
+    remedy = "pass restore_if_missing=True to restore the latest state"
+    if own.others:
+        restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
+        key_file = config.backup.encryption_key_file
+        opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
+        remedy = f"stop this instance, run {opened}.{restore}, and start it again"
+    return RefusedByState(
+        f"{own.data_dir} is empty, but {repository} has backups",
+        remedy=f"{remedy}; a new store needs another location for protect",
+    )
+
+
+def _as_ours(error: Exception) -> NeumannError:
+    if isinstance(error, InUse):
+        explain_lock(error)
+    if isinstance(error, NeumannError):
+        return error
+    if isinstance(error, OSError):
+        return StorageFailed(f"{error.filename or 'the node process'}: {error.strerror or error}")
+    log.error("the node process failed", exc_info=error)
+    return NeumannError(f"the node process failed: {error!r}")

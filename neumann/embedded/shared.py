@@ -1,0 +1,167 @@
+"""`SharedStore`: the application's side of a store whose node runs in a node process."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Generator
+from typing import Any, Self
+
+from neumann import __version__
+from neumann.client import Client, arguments
+from neumann.client.contact import Contact
+from neumann.client.rows import WAIT_S
+from neumann.embedded.attachment import CLOSE_S, READY, STARTING, Attachment, Claim
+from neumann.embedded.options import NODE_ID, Options
+from neumann.env import local
+from neumann.env.clock import RealClock
+from neumann.errors import NeumannError, Unavailable
+from neumann.format.command import Command
+
+_PROCESS = "neumann.embedded.node_process"
+_POLL_S = 0.005
+_SILENT_S = CLOSE_S + 10.0
+"""A start may have to wait for the previous node process to stop."""
+
+
+class SharedStore(Client):
+    """A Store that works in any process, thread and event loop, also after a fork. Made by `neumann.open`."""
+
+    def __init__(self, options: Options) -> None:
+        self._data_dir = options.config.node.data_dir
+        super().__init__([local.SCHEME + self._data_dir], options.timeout_s)
+        self._options = options
+        self._key_file = options.config.backup.encryption_key_file
+        self._claim = _claim(options)
+        self._attachment: Attachment | None = None
+        self._leaving: Attachment | None = None  # stays set if a `close` is cancelled, for the next one
+        self._reattached: dict[Attachment, Attachment] = {}
+        self._was_ready = False
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        """Start or attach to the node process, and wait until the store is ready, unless `wait_s` is 0."""
+        if self._attachment is not None:
+            return self
+        self._cluster.cluster_id = self._cluster.timeline = None  # it may have been restored while closed
+        self._claim, self._was_ready = _claim(self._options), False
+        self._attachment = Attachment(self._data_dir, self._claim)
+        try:
+            await self._started()
+            if self._options.wait_s:
+                await self.ready(self._options.wait_s)
+        except BaseException:
+            await self._detach()
+            raise
+        return self
+
+    async def ready(self, wait_s: float = WAIT_S) -> None:
+        """See Store.ready. This also waits until writes are replicated to a majority of `peers`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + arguments.seconds("wait_s", wait_s)
+        await self._formed(deadline)
+        try:
+            await super().ready(max(deadline - loop.time(), 1.0))
+        except Unavailable as error:
+            raise self._not_ready() from error
+
+    async def close(self) -> None:
+        """Detach this process. The last one waits until the node has uploaded the tail of its log, handed
+        over leadership and released the directory. Without peers, it raises Unavailable if the repository
+        still lacks writes; the store is closed then too."""
+        try:
+            if (attachment := self._attachment) and not attachment.is_inherited and not attachment.failure:
+                await super().close()
+                while (attachment := self._attachment) is not None and attachment.restarts_for_upload:
+                    await asyncio.sleep(_POLL_S)
+        finally:
+            failure = await self._detach()
+        if failure is not None:
+            raise failure
+
+    def _here(self) -> Contact:
+        failure = self._attached().failure
+        if failure is not None:
+            raise Unavailable(f"the node process is not running: {failure.message}", remedy=failure.remedy)
+        return super()._here()
+
+    async def _commit(self, plain: Command) -> int:
+        if not self._was_ready:  # with wait_s=0, a forming cluster would acknowledge on a single disk
+            await self._formed(self._deadline())
+        return await super()._commit(plain)
+
+    def _attached(self) -> Attachment:
+        """The attachment of this process. A forked child attaches at its first call."""
+        attachment = self._attachment
+        if attachment is None:
+            raise Unavailable(
+                "this store is not open", remedy='use "async with neumann.open(...) as db:", or await it'
+            )
+        if attachment.is_inherited:
+            created = Attachment(self._data_dir, self._claim, is_first=False)
+            attachment = self._attachment = self._reattached.setdefault(attachment, created)
+            if attachment is not created:  # another thread was faster
+                created.detach()
+        return attachment
+
+    async def _started(self) -> None:
+        """Wait until the node runs. That has no time limit while it reports progress, as during a restore."""
+        attachment = self._attached()
+        while attachment.state == STARTING:
+            if attachment.has_ended:
+                raise attachment.failure or Unavailable("the store was closed while it was opening")
+            if attachment.silent_s > _SILENT_S:
+                raise Unavailable(
+                    f"the node process of {self._data_dir} does not respond",
+                    remedy=f"kill the process whose id is in {self._data_dir}/lock",
+                )
+            await asyncio.sleep(_POLL_S)
+
+    async def _formed(self, deadline: float) -> None:
+        while not self._was_ready:
+            if self._attached().state == READY:
+                self._was_ready = True
+            elif asyncio.get_running_loop().time() > deadline:
+                raise self._not_ready()
+            else:
+                await asyncio.sleep(_POLL_S)
+
+    def _not_ready(self) -> Unavailable:
+        attachment = self._attached()
+        cause = attachment.failure or attachment.problem or Unavailable("the node does not respond")
+        return Unavailable(
+            f"the store in {self._data_dir} is not ready: {cause.message}", remedy=cause.remedy
+        )
+
+    async def _detach(self) -> NeumannError | None:
+        """Returns the error with which the node stopped, if any."""
+        attachment = self._leaving = self._attachment or self._leaving
+        self._attachment = None
+        for contact in list(self._contacts.values()):  # the store may be restored before it is opened again
+            contact.session = None
+        if attachment is None or attachment.is_inherited:
+            return None
+        attachment.detach()
+        deadline = asyncio.get_running_loop().time() + CLOSE_S
+        while not attachment.has_ended:
+            if asyncio.get_running_loop().time() > deadline:
+                return Unavailable(
+                    f"the node process of {self._data_dir} has not stopped after {CLOSE_S:g} s"
+                )
+            await asyncio.sleep(_POLL_S)
+        self._leaving = None
+        return attachment.failure
+
+
+def _claim(options: Options) -> Claim:
+    """A caller with settings outranks one without, such as a script. Otherwise the later `open` wins."""
+    if not options.is_shared:
+        return Claim("", (-1, 0))
+    own = options.config.node
+    described = repr((__version__, own.id, sorted(options.settings.items())))
+    identity = hashlib.sha256(described.encode()).hexdigest()
+    rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
+    request = (identity, rank, own.data_dir, own.id, options.settings, options.restore_if_missing)
+    return Claim(identity, rank, _PROCESS, request, uploads=bool(options.config.backup.protect))

@@ -1,0 +1,188 @@
+"""Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
+
+node/fencing.py has the rule. A leader asks at its first leadership, before it serves, and then once a second.
+It asks the configured peers that are not members, or are silent: such a peer may belong to another timeline.
+Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+
+from neumann.errors import NeumannError
+from neumann.format.history import decode, encode
+from neumann.format.limits import FENCING_LEVEL
+from neumann.format.special import Ended
+from neumann.node import fencing, quorum_loss
+from neumann.node.fencing import Meeting, PeerTimeline
+from neumann.node.formation import Formation
+from neumann.node.startup import PeerReport
+from neumann.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+_HEARD_NS = 1_000_000_000
+_LOOK_AGAIN_S = 0.01
+_TELL_TIMEOUT_S = 1.0
+
+
+class TimelineGuard:
+    """One node's view of the timelines beside its own.
+
+    serves       False until the peers have answered, and while a lower timeline has not evaluated it
+    has_evaluated   a leader has asked them since this node's start
+    """
+
+    def __init__(self, formation: Formation) -> None:
+        self.serves = not formation.peers
+        self._is_ending = self.has_evaluated = False
+        self._leadership: tuple[Replica, int] | None = None
+        self._is_asking = False
+        self._formation = formation
+        self._meeting: Meeting | None = None
+        self._beside: list[PeerTimeline] = []
+        self._callers: dict[str, PeerReport] = {}
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether this timeline is about to end, so that other timelines must not end for it. Only the
+        current leader knows that."""
+        if self._leadership is None or not self._is_ending:
+            return False
+        replica, term = self._leadership
+        return replica.raft.term == term and replica.raft.role == "leader" and not replica.has_ended
+
+    def _enter_term(self, replica: Replica) -> None:
+        """Forget what an earlier term has found: it may be long ago, or of the timeline before a rejoin."""
+        if self._leadership != (replica, replica.raft.term):
+            self._leadership = replica, replica.raft.term
+            self._is_ending, self._meeting, self._callers = False, None, {}
+
+    def reason(self, replica: Replica) -> tuple[str, str]:
+        """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
+        reason."""
+        if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
+            return "", ""
+        other, own = self._beside[0], fencing.describe(replica.manifest.history)
+        lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
+        both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
+        if replica.raft.leader:
+            return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
+        return f"{both}, which has no leader", quorum_loss.rejoin(replica.identity.node_id, lost)
+
+    def look(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
+        """Remember the timelines that others lead."""
+        self._beside = fencing.other_timelines(replica.manifest.history, answers)
+
+    async def ask(self, replica: Replica) -> dict[str, PeerReport]:
+        """One round of a leader's questions, and what follows from the answers, which are returned."""
+        if self._is_asking:
+            return {}
+        self._is_asking = True
+        try:
+            self._enter_term(replica)
+            strangers, callers = self._strangers(replica), self._callers
+            self._callers = {}
+            answers = await self._formation.ask(strangers)
+            answers |= {n: a for n, a in callers.items() if n in strangers and n not in answers}
+            self.look(replica, answers)
+            while self._beside and replica.raft.role == "leader" and not replica.is_settled:
+                if replica.has_ended:
+                    return answers
+                await asyncio.sleep(_LOOK_AGAIN_S)  # it must first apply an entry of its own term
+            if replica.raft.role == "leader" and not replica.has_ended:
+                await self._judge(replica, answers)
+            return answers
+        finally:
+            self._is_asking = False
+
+    async def _judge(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
+        own, state = replica.manifest.history, replica.state
+        winner: PeerTimeline | None = None
+        if state.ended is None:
+            self._meeting = fencing.meet(own, answers, self._meeting)
+            winner = fencing.winner(own, state.term_gaps, self._beside)
+            if winner is not None:
+                why = (
+                    f"{winner.node_id} serves {fencing.describe(winner.history)}, while this timeline was "
+                    "inactive"
+                )
+                await self._end(replica, winner, why)
+            elif self._meeting is not None and self._meeting.is_over:
+                lower = self._meeting.lower
+                why = (
+                    f"{lower.node_id} serves {fencing.describe(lower.history)}, and was active when this "
+                    "timeline was created"
+                )
+                await self._end(replica, lower, why)
+        self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
+        served, self.serves = self.serves, state.ended is not None or (self._meeting or winner) is None
+        self.has_evaluated = True
+        if self.serves != served:
+            replica.changed()
+        if state.ended is None and winner is None:
+            await self._tell_higher_lines(replica, fencing.led_beside(own, answers))
+
+    async def _tell_higher_lines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
+        """Say that this timeline keeps running. Their nodes may not be able to ask. A timeline that is about
+        to end says that it has ended, and needs to hear it once more."""
+        own = replica.manifest.history
+        told: list[object] = [replica.identity.node_id, encode(own)]
+        for line in others:
+            if own.timeline < line.timeline:
+                with contextlib.suppress(NeumannError):  # the next round tells it again
+                    address = self._formation.peers[line.node_id]
+                    await replica.env.net.call(address, fencing.BESIDE, told, _TELL_TIMEOUT_S)
+
+    async def announce_stop(self, replica: Replica) -> None:
+        """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
+        that entry. When the whole cluster stops, the leader's own entry may come too late for a quorum."""
+        raft, limit_s = replica.raft, replica.config.raft.election_timeout_ms / 2000
+        address = replica.address_of(raft.leader)
+        is_follower = raft.role != "leader" and raft.node_id in raft.voters and not replica.has_ended
+        if not (is_follower and address and replica.state.feature_level >= FENCING_LEVEL):
+            return
+        params: list[object] = [raft.node_id, encode(replica.manifest.history)]
+        try:
+            async with asyncio.timeout(limit_s):
+                index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
+                while raft.durable_index < (index or 0):  # release 0.3.0 returns None
+                    await asyncio.sleep(_LOOK_AGAIN_S)
+        except (NeumannError, TimeoutError) as error:
+            log.info("stopping without a last entry from the leader: %r", error)
+
+    def told(self, replica: Replica, node_id: str, data: bytes) -> int:
+        """The leader of a lower timeline calls. It counts like an answer if it is a configured peer that
+        can't be asked, and no member here: a copy of a member's old disk may call too.
+
+        With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
+        history = decode(data, f"the history that {node_id} sent")
+        if history == replica.manifest.history and replica.state.pause is None:
+            replica.record_activity()
+        is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
+        if is_stranger and history.timeline < replica.identity.timeline:
+            self._enter_term(replica)
+            self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
+        return replica.raft.last.index
+
+    async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
+        """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
+        self._is_ending, self.serves = True, False
+        if lost := quorum_loss.only_here(
+            replica.manifest.history, replica.raft.last.index, successor.history
+        ):
+            why += f", which discards {lost} of this one"
+        log.warning("timeline %s ends: %s", replica.identity.timeline, why)
+        try:
+            await replica.proposer.submit_special(Ended(successor.timeline, why))
+        except NeumannError as error:
+            log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
+
+    def _strangers(self, replica: Replica) -> dict[str, str]:
+        """Configured peers that this leader has not heard as members of its timeline lately."""
+        now, states = replica.env.clock.monotonic_ns(), replica.peers.states
+        heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
+        return {n: address for n, address in self._formation.peers.items() if n not in heard}

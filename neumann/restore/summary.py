@@ -1,0 +1,114 @@
+"""A survey of an archive as JSON, with the field names that commands and the HTTP API have released."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from neumann.archive.catalog import restore_points
+from neumann.archive.timelines import has_writes, left_out_since
+from neumann.errors import NeumannError
+from neumann.format.times import time_text
+from neumann.restore.clock_errors import clock_errors
+from neumann.restore.path import Survey, Window
+
+
+def window_json(window: Window) -> dict[str, Any]:
+    """A window for JSON."""
+    return {
+        "timeline": window.timeline,
+        "first_index": window.first_index,
+        "last_index": window.last_index,
+        "first_time": time_text(window.first_time_ns) if window.first_time_ns else None,
+        "last_time": time_text(window.last_time_ns) if window.last_time_ns else None,
+    }
+
+
+def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
+    """The survey and its problems, as `wal-list` prints them."""
+    catalog = found.catalog
+    points = restore_points(catalog, catalog.files)
+    return {
+        "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
+        "lines": [_line_facts(found, number) for number in range(len(found.lines))],
+        "windows": [
+            window_json(window) | {"timeline": timeline}
+            for timeline, windows in found.recoverable.items()
+            for window in windows
+        ],
+        "log": [
+            {
+                "timeline": str(run.timeline),
+                "first_index": run.first_index,
+                "last_index": run.last_index,
+                "first_time": time_text(run.first_time_ns),
+                "last_time": time_text(run.last_time_ns),
+                "files": run.files,
+                "bytes": run.bytes,
+            }
+            for run in found.check.ranges
+        ],
+        "restore_points": [
+            {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
+            for head, name, index, time_ns in points
+        ],
+        "clock_errors": [
+            {
+                "timeline": str(history.timeline),
+                "first_index": stretch.marks[0].index,
+                "last_index": stretch.marks[-1].index,
+                "first_time": time_text(stretch.marks[0].time_ns),
+                "last_time": None if stretch.marks[-1].is_wrong else time_text(stretch.marks[-1].time_ns),
+                "error_seconds": round(stretch.error_s, 3),
+            }
+            for history in catalog.histories.values()
+            for stretch in clock_errors(catalog, history)
+        ],
+        "tails": [
+            {
+                "path": head.path,
+                "first_index": head.first_index,
+                "last_index": catalog.scan(head, bodies=False).last.index,
+            }
+            for head in catalog.files
+            if catalog.is_partial(head)
+        ],
+        "wrong": [str(error) for error in wrong],
+        "notes": found.notes,
+        "unknown_files": catalog.unknown,
+    }
+
+
+def _line_facts(found: Survey, number: int) -> dict[str, Any]:
+    """One timeline: where it came from, how far it goes, and whether it lives."""
+    line = found.lines[number]
+    made = line.history.records[-1]
+    runs = [run for run in found.check.ranges if run.timeline == line.timeline]
+    since_ns = left_out_since(found.catalog, found.latest, line) if found.latest else None
+    return {
+        "timeline": str(line.timeline),
+        "made": time_text(made.time_ns),
+        "restored_to": time_text(made.fork_time_ns) if made.parent else None,
+        "last_time": time_text(max(run.last_time_ns for run in runs)) if runs else None,
+        "writes": sum(run.entries for run in runs),
+        "state": timeline_state(found, number),
+        "left_out_since": time_text(since_ns) if since_ns is not None else None,
+        "parent": str(made.parent) if made.parent else None,
+    }
+
+
+def timeline_state(found: Survey, number: int) -> str:
+    """The state of `found.lines[number]`: "lives", "left", "may live", "ended" or "retired"."""
+    line = found.lines[number]
+    if line.ended_ns is not None:
+        return "ended"
+    if line.timeline in found.catalog.retired:
+        return "retired"
+    if line.history == found.latest:
+        return "lives"
+    is_left = any(
+        not has_writes(found.catalog, line.timeline, after_ns=later.made_ns)
+        for later in found.lines[number + 1 :]
+        if later.timeline not in found.catalog.retired
+    )
+    return "left" if is_left else "may live"
