@@ -19,7 +19,7 @@ import bench
 from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.procedures.process import StartFailed
+from tests.support.process import StartFailed
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a question that may succeed on another machine."""

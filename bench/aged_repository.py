@@ -11,9 +11,9 @@ from pathlib import Path
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, Stage
 from neumann.format.times import time_text
-from tests.backends.bucket import LOCATION, Bucket, serving
-from tests.backup.aged import LAST_POINT, TABLE, time_of, write_aged
-from tests.procedures.cluster import BIN
+from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
+from tests.support.bucket import LOCATION, Bucket, serving
+from tests.support.cluster import BIN
 
 _DAY, _LATENCY_S = 1440, 0.03
 

@@ -12,8 +12,8 @@ from bench.harness import load as generator
 from bench.harness.load import Load
 from bench.harness.measured import Measured, Numbers, Round, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests import distant
-from tests.procedures.cluster import BIN, Cluster, must
+from tests.support import remotes
+from tests.support.cluster import BIN, Cluster, must
 
 ARCHIVE_TIMEOUT_S = 2
 _RATE, _RATE_QUICK = 10_000, 2_000
@@ -26,13 +26,13 @@ _LOOK_S = 0.25
 def measure(stage: Stage) -> Measured:
     generator.build()
     rounds: list[Round] = []
-    with distant.store() as store:
+    with remotes.store() as store:
         os.environ.update(store.environ)
         places = {
             "cp": lambda root: f"cp %p {root}/%f",
             "wal_push_directory": lambda root: f"{BIN}/neumann-admin wal-push %p {root}",
             "wal_push_s3": lambda root: (
-                f"{BIN}/neumann-admin wal-push %p s3://{distant.BUCKET}/{root.parent.name}"
+                f"{BIN}/neumann-admin wal-push %p s3://{remotes.BUCKET}/{root.parent.name}"
             ),
         }
         for number in range(1, stage.rounds + 1):

@@ -20,8 +20,8 @@ from bench.harness.load import Load
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
 from bench.incremental import change
-from tests import distant
-from tests.procedures.cluster import BIN, Cluster, Member
+from tests.support import remotes
+from tests.support.cluster import BIN, Cluster, Member
 
 _ROWS, _ROWS_QUICK = 1_000_000, 100_000
 _LOAD = Load("put", connections=4, outstanding=16)
@@ -40,7 +40,7 @@ def measure(stage: Stage) -> Measured:
     member = cluster["n1"]
     filled.fill_member(member.data, rows, member.id, member.address)
     rounds: list[Round] = []
-    with cluster, distant.store() as store:
+    with cluster, remotes.store() as store:
         member.start()
         member.must_admin("cluster-status", "--wait", "60", "--for", "leader")
         cluster.start()
@@ -49,7 +49,7 @@ def measure(stage: Stage) -> Measured:
             rounds.append({OURS: _rates(stage, cluster, root / "scratch", number)})
             tell("backup", number, stage.rounds, rounds[-1])
         (root / "repo").mkdir()
-        places = {str(root / "repo"): {}, f"s3://{distant.BUCKET}/bench": store.environ}
+        places = {str(root / "repo"): {}, f"s3://{remotes.BUCKET}/bench": store.environ}
         first = {place: _backup(member, place, environ) for place, environ in places.items()}
         asyncio.run(change(cluster.contact, rows, rows // 100))
         sizes: dict[str, float] = {}

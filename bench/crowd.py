@@ -15,7 +15,7 @@ import neumann
 from bench.harness.measured import Measured, Round, tell
 from bench.harness.stage import OURS, Stage
 from bench.memory import mib
-from tests.procedures.cluster import BIN, Cluster, Member
+from tests.support.cluster import BIN, Cluster, Member
 
 _IDLE, _HEADERS, _BODY_BYTES = 5000, 200, 10**9
 _OPEN_FILES = 1024

@@ -13,7 +13,7 @@ from bench.harness import filled
 from bench.harness.load import require
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 _ROWS, _ROWS_QUICK = 500_000, 50_000
 _BATCH_ROWS = 100

@@ -10,7 +10,7 @@ import neumann
 from bench.harness import filled
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests.procedures.cluster import Cluster
+from tests.support.cluster import Cluster
 
 _SIZES = (100_000, 5_000_000)
 _QUICK_SIZES = (100_000, 500_000)

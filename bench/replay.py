@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.harness.archived import write_archive
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests.procedures.cluster import BIN, must
+from tests.support.cluster import BIN, must
 
 _ENTRIES, _ENTRIES_QUICK = 2_000_000, 200_000
 _FEW_KEYS = 10_000

@@ -16,7 +16,7 @@ from bench.harness.etcd import Etcd
 from bench.harness.load import Load, Missing, require
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.procedures.cluster import BIN, must
+from tests.support.cluster import BIN, must
 
 _ROWS, _ROWS_QUICK = 500_000, 50_000
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.harness.measured import Measured, Round, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests.procedures.cluster import BIN, Cluster, must
+from tests.support.cluster import BIN, Cluster, must
 
 RECEIVE = 0
 """Stands for an archive_timeout: no archive_command, but wal-receive."""

@@ -11,7 +11,7 @@ import neumann
 from bench.harness import filled
 from bench.harness.measured import Measured, Round, growth, progress, tell
 from bench.harness.stage import OURS, Stage
-from tests.procedures.cluster import Cluster
+from tests.support.cluster import Cluster
 
 _SIZES = (10_000, 1_000_000)
 _QUICK_SIZES = (10_000, 100_000)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import distant, ports
+from tests.support import ports, remotes
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -45,14 +45,14 @@ def data_dirs(tmp_path: Path) -> Callable[[int], list[Path]]:
 
 
 @pytest.fixture(scope="session")
-def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[distant.SshHost]:
+def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[remotes.SshHost]:
     """`backup:`, which is this machine through an sshd."""
-    with distant.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
+    with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
         yield found
 
 
 @pytest.fixture(scope="session")
-def bucket() -> Iterator[distant.Store]:
+def bucket() -> Iterator[remotes.Store]:
     """s3://backups."""
-    with distant.store() as found:
+    with remotes.store() as found:
         yield found

@@ -2,7 +2,7 @@
 
 Each named test says `Bug N` (or `Bugs N and M`) in its docstring, and begins with a sentence about the bug.
 tests/test_known_bugs.py checks that, and that every row has a test or a reason. Rows keep their numbers.
-tests/mutations/table.py plants some of these bugs.
+tests/campaigns/mutations/table.py plants some of these bugs.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ BUGS = {
         "etcd #14370, #10508",
         (
             LESSONS + "test_a_sole_voter_commits_only_what_its_own_disk_has",
-            "sim/test_teeth.py::test_a_disk_that_does_not_sync",
+            "campaigns/sim/test_teeth.py::test_a_disk_that_does_not_sync",
         ),
     ),
     8: Bug(
         "A segment is renamed or created, and its directory is not synced.",
         "etcd #6368",
         (
-            "sim/test_disk_conformance.py::test_a_name_is_lost_or_kept_without_sync_dir",
+            "campaigns/sim/test_disk_conformance.py::test_a_name_is_lost_or_kept_without_sync_dir",
             "wal/test_crash.py::test_a_crash_at_every_change_of_the_disk",
         ),
     ),
@@ -136,7 +136,7 @@ BUGS = {
         "raftos #26; openraft 9540c904; CCF #5991, #6016",
         (
             FRAMES + "test_an_old_shorter_append_cuts_nothing",
-            "sim/test_teeth.py::test_an_old_append_that_cuts_the_log",
+            "campaigns/sim/test_teeth.py::test_an_old_append_that_cuts_the_log",
         ),
     ),
     18: Bug(
@@ -193,7 +193,7 @@ BUGS = {
         "hashicorp/raft #503, #612, #683; consul #3552",
         (
             ELECTION + "test_step_down_lets_the_follower_with_the_longest_log_lead",
-            "sim/test_operations.py::test_a_leader_whose_disk_stalls_lets_another_lead",
+            "campaigns/sim/test_operations.py::test_a_leader_whose_disk_stalls_lets_another_lead",
         ),
     ),
     28: Bug(
@@ -214,7 +214,7 @@ BUGS = {
         "camunda #6092, #10202; NuRaft #407; RedisLabs/raft #49",
         (
             FRAMES + "test_an_offer_of_what_the_log_has_is_only_a_commit_index",
-            "node/test_install.py::test_a_snapshot_older_than_the_log_is_not_installed",
+            "replica/test_install.py::test_a_snapshot_older_than_the_log_is_not_installed",
         ),
     ),
     31: Bug(
@@ -227,7 +227,7 @@ BUGS = {
         "Jepsen jetcd 0.8.2; raftos #2",
         (
             "machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_is_answered_the_same",
-            "sim/test_sessions.py::test_a_repeat_that_is_applied",
+            "campaigns/sim/test_sessions.py::test_a_repeat_that_is_applied",
         ),
     ),
     33: Bug(
@@ -253,13 +253,16 @@ BUGS = {
         "Jepsen, etcd and Consul 2014",
         (
             READS + "test_a_leader_that_was_cut_off_confirms_nothing",
-            "sim/test_teeth.py::test_reads_that_nobody_confirmed",
+            "campaigns/sim/test_teeth.py::test_reads_that_nobody_confirmed",
         ),
     ),
     37: Bug(
         "Twenty-one at once: split brain, total loss on failover, and more.",
         "Jepsen, Redis-Raft 1b3fbf6",
-        ("sim/test_sim.py::test_each_kind_of_fault_alone", "faults/test_soak.py::test_a_short_run"),
+        (
+            "campaigns/sim/test_sim.py::test_each_kind_of_fault_alone",
+            "campaigns/faults/test_soak.py::test_a_short_run",
+        ),
     ),
     38: Bug(
         "A lock is taken for mutual exclusion, and its late holder still writes.",

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.backup_lessons import LESSONS
-from tests.index import is_answered, said
+from tests.support.index import is_answered, said
 
 
 def threads(text: str) -> dict[str, list[str]]:

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from tests.index import is_answered, said
+from tests.campaigns.mutations.table import MUTATIONS
 from tests.known_bugs import BUGS
-from tests.mutations.table import MUTATIONS
+from tests.support.index import is_answered, said
 
 SPOKEN = re.compile(r"[Bb]ugs? (\d+(?:(?:, | and )\d+)*)")
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository, __version__
-from tests import distant
-from tests.embedded.apps import run_readme_cluster
+from tests.support import remotes
+from tests.support.apps import run_readme_cluster
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -61,7 +61,7 @@ def test_the_sdist_holds_what_a_build_needs(built: Path) -> None:
 
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    with distant.store() as store:
+    with remotes.store() as store:
         for name, value in store.environ.items():
             monkeypatch.setenv(name, value)
         yield
@@ -82,7 +82,7 @@ def test_the_base_is_an_embedded_node(built: Path, tmp_path: Path) -> None:
     without_extra = f"""
 import subprocess, sys, neumann.sync
 try:
-    neumann.sync.open("other", protect="s3://{distant.BUCKET}/app")
+    neumann.sync.open("other", protect="s3://{remotes.BUCKET}/app")
 except neumann.NeumannError as error:
     print(error)
 with neumann.sync.open("other", shared=True):
@@ -106,7 +106,7 @@ def test_with_its_extras_it_has_both_programs(built: Path, tmp_path: Path) -> No
     shown = must(bin_directory / "neumann-admin", "--version", cwd=tmp_path)
     assert shown == f"neumann-admin {__version__}\n"
     must(bin_directory / "neumann", "--node-id", "n1", "--data-dir", "d", "--check-config", cwd=tmp_path)
-    repository = f"s3://{distant.BUCKET}/app"
+    repository = f"s3://{remotes.BUCKET}/app"
     assert run_readme_cluster(bin_directory / "python", tmp_path, repository) == ["{'country': 'DE'}\n"] * 3
     with Repository(repository).open_at(until="latest") as past:
         assert past.tables() == ["cities"]

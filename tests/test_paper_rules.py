@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.index import is_answered, said
 from tests.paper_rules import RULES
+from tests.support.index import is_answered, said
 
 
 def test_no_rule_is_without_a_test_or_a_reason() -> None:

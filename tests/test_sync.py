@@ -19,7 +19,7 @@ import neumann.sync
 from neumann.config import reader
 from neumann.errors import BadInput, ConditionFailed, ConfigError, InUse, TooLarge, Unavailable
 from neumann.sync import Check, Delete, Put, Store
-from tests.procedures.cluster import Cluster
+from tests.support.cluster import Cluster
 
 
 @pytest.fixture(scope="module", params=["open", "connect"])

@@ -14,8 +14,8 @@ from typing import Any, Self
 from bench.harness.load import Load, require, require_etcd_client
 from bench.harness.side import Server
 from bench.harness.stage import Stage
-from tests.ports import free_ports
-from tests.procedures.process import Process
+from tests.support.ports import free_ports
+from tests.support.process import Process
 
 _READY_TIMEOUT_S = 30.0
 

@@ -12,7 +12,7 @@ from typing import Self
 from bench.harness.load import Load
 from bench.harness.side import Server
 from bench.harness.stage import Stage
-from tests.procedures.cluster import BIN, Cluster, Sections
+from tests.support.cluster import BIN, Cluster, Sections
 
 
 class Neumann(Server):

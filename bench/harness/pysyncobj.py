@@ -14,8 +14,8 @@ from typing import Any, Self
 
 from bench.harness.load import Figures, Load, LoadFailed, Missing, figures_of
 from bench.harness.stage import Stage
-from tests.ports import free_ports
-from tests.procedures.process import StartFailed, cpu_seconds
+from tests.support.ports import free_ports
+from tests.support.process import StartFailed, cpu_seconds
 
 _READY_TIMEOUT_S = 30.0
 _POLL_S = 0.1

@@ -13,7 +13,7 @@ from pathlib import Path
 import neumann
 from bench.harness.filled import key
 from neumann.client import Client, Put
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 BATCH_ROWS = 2000
 _TIMEOUT_S = 200.0

@@ -9,7 +9,7 @@ no harm if several people follow it. Its steps are separated by `; `, and are ru
     neumann-admin COMMAND ... on n1             the command on that machine
     if n2 is permanently lost: STEP; ...        the rest of the line, only if that is so
 
-tests/advice runs these lines, and checks what becomes of the cluster.
+tests/campaigns/advice runs these lines, and checks what becomes of the cluster.
 """
 
 from __future__ import annotations

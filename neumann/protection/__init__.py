@@ -11,7 +11,8 @@
     jobs.py         backup, verification, expiry and listing, in a worker process
     listings.py     `backup-list` for the web console
 
-Everything reaches the outside through the node's `Env`, so tests/protection/sim runs it in virtual time.
+Everything reaches the outside through the node's `Env`, so tests/campaigns/protection runs it in virtual
+time.
 """
 
 from neumann.protection.service import Protection

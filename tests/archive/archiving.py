@@ -19,7 +19,7 @@ from neumann.format.names import Paths
 from neumann.format.special import Archived, Break
 from neumann.restore.adopt import empty_base
 from neumann.wal.segment import SegmentInfo
-from tests.recovery.world import Cluster
+from tests.support.histories import Cluster
 
 HISTORY = empty_base("n1", "h:1", b"s" * 16, 1, b"c" * 16, 7, 1024).history
 HISTORY_NAME = names.history_name(HISTORY.timeline)

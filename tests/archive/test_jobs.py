@@ -16,8 +16,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, InUse, RefusedByState
 from neumann.restore.execute import RestoreReport, restore
 from neumann.restore.plan import Request, plan_restore
-from tests import distant, tools
-from tests.recovery.world import Cluster, make_env, rows_in
+from tests.support import programs, remotes
+from tests.support.histories import Cluster, make_env, rows_in
 
 
 @pytest.fixture(scope="module")
@@ -36,12 +36,12 @@ def place(
 ) -> tuple[Path, str]:
     """A copy of the archive on this disk, and its name on the remote place. `upload` copies it there."""
     if request.param == "bucket":
-        tools.require("aws")
+        programs.require("aws")
     found = request.getfixturevalue(request.param)
     for name, value in found.environ.items():
         monkeypatch.setenv(name, value)
     copy = Path(shutil.copytree(cluster.archive, tmp_path / "archive"))
-    name = f"{distant.ALIAS}:{copy}" if request.param == "host" else f"s3://{distant.BUCKET}/{tmp_path.name}"
+    name = f"{remotes.ALIAS}:{copy}" if request.param == "host" else f"s3://{remotes.BUCKET}/{tmp_path.name}"
     return copy, name
 
 
@@ -49,7 +49,7 @@ def upload(place: tuple[Path, str]) -> None:
     copy, name = place
     if name.startswith("s3://"):
         subprocess.run(
-            [*distant.aws_command(), "s3", "cp", "--quiet", "--recursive", str(copy), name], check=True
+            [*remotes.aws_command(), "s3", "cp", "--quiet", "--recursive", str(copy), name], check=True
         )
 
 
@@ -89,7 +89,7 @@ def test_a_missing_and_a_damaged_file_are_told_apart(
     segments[10].unlink()
     if place[1].startswith("s3://"):
         subprocess.run(
-            [*distant.aws_command(), "s3", "rm", "--quiet", f"{place[1]}/{segments[10].name}"], check=True
+            [*remotes.aws_command(), "s3", "rm", "--quiet", f"{place[1]}/{segments[10].name}"], check=True
         )
     with pytest.raises(ArchiveGap):
         run(place[1], tmp_path / "gap", 5, index)

@@ -18,9 +18,9 @@ from neumann.restore.adopt import Fork, rebase
 from neumann.wal.retention import retain
 from neumann.wal.segment import SegmentInfo
 from tests.archive.archiving import World
-from tests.archive.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
-from tests.recovery.world import SECOND, T0, Cluster
-from tests.sim.disk import SimDisk, SimFile
+from tests.campaigns.sim.disk import SimDisk, SimFile
+from tests.support.histories import SECOND, T0, Cluster
+from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
 
 
 @pytest.fixture

@@ -36,8 +36,8 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.restore.path import survey
-from tests import distant
-from tests.archive.pushing import make_node
+from tests.support import remotes
+from tests.support.pushing import make_node
 
 DISK = RealDisk()
 
@@ -91,7 +91,7 @@ def ground(
     else:
         for name, value in request.getfixturevalue("bucket").environ.items():
             monkeypatch.setenv(name, value)
-        root = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+        root = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
         yield Ground(kind, places, root, places.backend(root).write)
     places.close()
 
@@ -136,7 +136,7 @@ def test_something_that_is_no_file_is_not_waited_for(ground: Ground, tmp_path: P
 
 
 def test_a_directory_that_was_made_in_the_console_of_a_store(
-    bucket: distant.Store, monkeypatch: pytest.MonkeyPatch
+    bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is an empty object whose name ends in a slash. It was listed as a file in itself, and no restore
     worked any more."""
@@ -144,9 +144,9 @@ def test_a_directory_that_was_made_in_the_console_of_a_store(
         monkeypatch.setenv(name, value)
     root = uuid.uuid4().hex
     for name in ("", "wal/", "snapshots/", "snapshots/one/", "snapshots/one/file"):
-        url = f"{bucket.environ['AWS_ENDPOINT_URL']}/{distant.BUCKET}/{root}/{name}"
+        url = f"{bucket.environ['AWS_ENDPOINT_URL']}/{remotes.BUCKET}/{root}/{name}"
         urllib.request.urlopen(urllib.request.Request(url, method="PUT", data=b"")).close()
-    places, there = Backends(DISK), f"s3://{distant.BUCKET}/{root}"
+    places, there = Backends(DISK), f"s3://{remotes.BUCKET}/{root}"
     assert places.list(there) == ["snapshots", "wal"]
     assert places.list(f"{there}/snapshots") == ["one"] and places.list(f"{there}/snapshots/one") == ["file"]
     assert places.list(f"{there}/wal") == [] and places.stat(f"{there}/wal").is_directory
@@ -253,7 +253,7 @@ def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
 
 
 def test_a_host_that_does_not_answer_has_failed_and_is_not_empty(
-    host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
     monkeypatch.setenv("NEUMANN_SSH", f"{host.environ['NEUMANN_SSH']} -p 1")
@@ -266,7 +266,7 @@ def test_a_host_that_does_not_answer_has_failed_and_is_not_empty(
 
 
 @pytest.fixture
-def odd_ls(host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+def odd_ls(host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """Makes `ls -lnA` on the host end with these shell words, after its real output."""
     path = tmp_path / "odd" / "ls"
     path.parent.mkdir()
@@ -305,7 +305,7 @@ def test_a_name_that_goes_away_during_a_listing(odd_ls: Callable[[str], None], t
 
 
 @pytest.fixture
-def odd_host(host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
+def odd_host(host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """Makes `backup:` a host whose account sets variables, and whose tools are these scripts. Returns an
     empty directory there."""
 
@@ -368,7 +368,7 @@ def test_a_file_system_without_hard_links_is_named(odd_host: Callable[..., str],
 
 
 def test_the_shared_connection_of_the_user_is_left_alone(
-    host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With ControlMaster auto in ~/.ssh/config, our first connection became the one that all others shared,
     and they ended with it."""
@@ -382,7 +382,7 @@ def test_the_shared_connection_of_the_user_is_left_alone(
 
 
 def test_a_store_that_does_not_answer_has_failed_and_is_not_empty(
-    bucket: distant.Store, monkeypatch: pytest.MonkeyPatch
+    bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wal-g#1126 again: a place that can't be reached is not the end of an archive."""
     for name, value in {**bucket.environ, "AWS_ENDPOINT_URL": "http://127.0.0.1:1"}.items():
@@ -391,13 +391,13 @@ def test_a_store_that_does_not_answer_has_failed_and_is_not_empty(
     places = Backends(DISK)
     for ask in (places.list, places.exists, places.stat, places.open):
         with pytest.raises(Unavailable, match="the object store failed"):
-            ask(f"s3://{distant.BUCKET}/wal")
+            ask(f"s3://{remotes.BUCKET}/wal")
     with pytest.raises(Unavailable):
-        places.backend(f"s3://{distant.BUCKET}/wal").probe()
+        places.backend(f"s3://{remotes.BUCKET}/wal").probe()
 
 
 def test_a_connection_that_ends_in_the_middle_of_a_file(
-    host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other side accepts the early end. The read-back does not, and no file gets the name."""
     cut = tmp_path / "cut"
@@ -439,7 +439,7 @@ def test_sigkill_at_random_moments_and_the_same_command_again(ground: Ground, tm
 
 
 def test_a_connection_that_is_lost_is_made_again(
-    host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading continues by itself. A lasting failure is reported, and does not look like an empty file."""
     monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
@@ -464,7 +464,7 @@ def test_a_missing_ssh_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_full_host_keeps_nothing_of_the_file(
-    host: distant.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     small, node = tmp_path / "small", make_node(DISK, str(tmp_path / "node"))

@@ -13,8 +13,8 @@ from neumann.archive.push import push
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
-from tests import distant
-from tests.archive.pushing import Node, make_node
+from tests.support import remotes
+from tests.support.pushing import Node, make_node
 
 DISK = RealDisk()
 
@@ -73,7 +73,7 @@ class Line:
 
 
 @pytest.fixture
-def line(bucket: distant.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Line]:
+def line(bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Line]:
     """A connection to the store, which the environment's endpoint names instead of the store."""
     made = Line(bucket.port)
     for name, value in bucket.environ.items():
@@ -91,7 +91,7 @@ def node(tmp_path: Path) -> Node[RealDisk]:
 @pytest.mark.parametrize("early", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_put_whose_line_breaks_is_made_again(line: Line, node: Node[RealDisk], early: bool) -> None:
     """The store may have taken the put. The next one, which needs a free name, then finds the file itself."""
-    root = f"s3://{distant.BUCKET}/lost-{early}"
+    root = f"s3://{remotes.BUCKET}/lost-{early}"
     places = Backends(DISK)
     line.early = early
     for path in node.files:
@@ -109,7 +109,7 @@ def test_a_line_that_stays_broken_is_a_failure_and_the_same_push_again_ends_it(
     line: Line, node: Node[RealDisk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
-    root = f"s3://{distant.BUCKET}/broken"
+    root = f"s3://{remotes.BUCKET}/broken"
     line.puts_cut = 1
     with pytest.raises(Unavailable, match="the object store failed"):
         push(DISK, node.history_path, Backends(DISK).backend(root))

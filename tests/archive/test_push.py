@@ -15,8 +15,8 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new
 from neumann.errors import BadInput, Corrupt, DiskFull, NotFound, RefusedByState, Unavailable, WrongHistory
-from tests.archive.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
-from tests.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
 
 ADMIN = Path(sys.executable).parent / "neumann-admin"
 

@@ -34,11 +34,11 @@ from neumann.format.frame import Frame, Kind, decode_run
 from neumann.format.special import Marker
 from neumann.node.node import Node
 from neumann.restore.path import survey
-from tests import distant
 from tests.archive.archiving import HISTORY
-from tests.archive.pushing import contents, write_history
-from tests.node.nodes import config_of, one_node, put, start, until, write_rows
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
+from tests.support import remotes
+from tests.support.nodes import config_of, one_node, put, start, until, write_rows
+from tests.support.pushing import contents, write_history
 
 DISK = RealDisk()
 
@@ -254,14 +254,14 @@ async def test_a_log_that_was_dropped_before_it_was_received_is_a_gap(tmp_path: 
 async def test_to_another_host_and_to_a_store(
     kind: str,
     tmp_path: Path,
-    host: distant.SshHost,
-    bucket: distant.Store,
+    host: remotes.SshHost,
+    bucket: remotes.Store,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, value in {**host.environ, **bucket.environ}.items():
         monkeypatch.setenv(name, value)
     (tmp_path / "there").mkdir()
-    store = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+    store = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
     place = f"backup:{tmp_path}/there" if kind == "host" else store
     places, net = Backends(DISK), RealNet()
     try:
@@ -480,13 +480,13 @@ def test_two_receivers_at_once_do_no_harm(seed: int) -> None:
 
 
 def test_two_receivers_at_once_do_no_harm_in_a_store(
-    bucket: distant.Store, monkeypatch: pytest.MonkeyPatch
+    bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: the late upload of a replaced leader was shorter than the object that it replaced."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     places = Backends(DISK)
-    target = places.backend(f"s3://{distant.BUCKET}/{uuid.uuid4()}")
+    target = places.backend(f"s3://{remotes.BUCKET}/{uuid.uuid4()}")
     history = history_format.encode(HISTORY)
     target.create(names.history_name(HISTORY.timeline), history)
     interleave(places, target, Random(1), 22)

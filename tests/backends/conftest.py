@@ -10,9 +10,9 @@ import pytest
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
-from tests import distant
-from tests.backends.memory import FILE_SYSTEM, MemoryBackend
-from tests.protection.losses import environment
+from tests.campaigns.losses.scenario import environment
+from tests.support import remotes
+from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 KINDS = ["directory", "ssh", "s3", "minio", "memory", "memory with links"]
 ENCRYPTED = ["directory, encrypted", "minio, encrypted", "memory, encrypted"]
@@ -21,7 +21,7 @@ SERVERS = {"ssh": "host", "s3": "bucket", "minio": "minio"}
 
 @pytest.fixture(scope="session")
 def minio(tmp_path_factory):
-    with distant.minio(tmp_path_factory.mktemp("minio")) as server:
+    with remotes.minio(tmp_path_factory.mktemp("minio")) as server:
         yield server
 
 
@@ -53,9 +53,9 @@ def backend(connected, key_file, tmp_path):
     location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
     if kind == "ssh":
-        location = f"{distant.ALIAS}:{location}"
+        location = f"{remotes.ALIAS}:{location}"
     elif kind in ("s3", "minio"):
-        location = f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+        location = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
     elif kind == "memory":
         backends.mount(MemoryBackend(location))
     elif kind == "memory with links":

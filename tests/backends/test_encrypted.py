@@ -20,7 +20,7 @@ from neumann.backends.router import Backends
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.errors import BadInput, ColdObject, ConfigError, Corrupt, RefusedByState, Unavailable, WrongKey
-from tests.backends.memory import MemoryBackend, Storage
+from tests.support.memory_backend import MemoryBackend, Storage
 
 LOCATION = "s3://memory/repo"
 HEADER, SEALED = 40, CHUNK_BYTES + 16

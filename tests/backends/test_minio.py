@@ -11,16 +11,16 @@ import pytest
 
 from neumann.backends.s3 import S3Backend
 from neumann.errors import AccessDenied
-from tests import distant
-from tests.procedures.cluster import Cluster
-from tests.protection.losses import Disasters, Place, environment
+from tests.campaigns.losses.scenario import Disasters, Place, environment
+from tests.support import remotes
+from tests.support.cluster import Cluster
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy/s3"
 
 
 @pytest.fixture
 def location():
-    return f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+    return f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
 
 
 @pytest.fixture
@@ -54,8 +54,8 @@ def test_the_access_check_names_a_missing_permission(minio, policy, location, pe
 
 def test_the_lifecycle_rule_is_accepted(minio):
     rules = json.loads((DEPLOY / "lifecycle.json").read_text())
-    minio.client().put_bucket_lifecycle_configuration(Bucket=distant.BUCKET, LifecycleConfiguration=rules)
-    [rule] = minio.client().get_bucket_lifecycle_configuration(Bucket=distant.BUCKET)["Rules"]
+    minio.client().put_bucket_lifecycle_configuration(Bucket=remotes.BUCKET, LifecycleConfiguration=rules)
+    [rule] = minio.client().get_bucket_lifecycle_configuration(Bucket=remotes.BUCKET)["Rules"]
     assert rule["NoncurrentVersionExpiration"] == rules["Rules"][0]["NoncurrentVersionExpiration"]
 
 

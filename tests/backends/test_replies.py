@@ -25,9 +25,9 @@ from neumann.backends.base import Stored
 from neumann.backends.sftp import Sftp
 from neumann.env.files import read_file
 from neumann.errors import AccessDenied, Unavailable
-from tests import distant
-from tests.faults.test_one_failed_call import history
-from tests.protection.losses import environment
+from tests.campaigns.losses.scenario import environment
+from tests.campaigns.sweeps.test_one_failed_call import history
+from tests.support import remotes
 
 OLD, NEW = b"0123456789", b"new"
 BEFORE = {"wal/a": OLD, "wal/b": OLD}
@@ -204,9 +204,9 @@ def xml(root, *children):
 
 @pytest.fixture(scope="module")
 def served():
-    with Store(("127.0.0.1", 0), Request) as server, environment(distant.Store(server.server_port).environ):
+    with Store(("127.0.0.1", 0), Request) as server, environment(remotes.Store(server.server_port).environ):
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        server.backend = s3.S3Backend(f"s3://{distant.BUCKET}")
+        server.backend = s3.S3Backend(f"s3://{remotes.BUCKET}")
         yield server
         server.shutdown()
 

@@ -18,9 +18,9 @@ from neumann.backends import s3 as objects
 from neumann.backends.s3 import S3Backend
 from neumann.env.files import read_file
 from neumann.errors import AccessDenied, ColdObject, ConfigError
-from tests import distant, tools
+from tests.support import programs, remotes
 
-THERE = f"s3://{distant.BUCKET}/objects"
+THERE = f"s3://{remotes.BUCKET}/objects"
 STATUS = {"NotImplemented": 501, "AccessDenied": 403, "PreconditionFailed": 412}
 
 
@@ -73,7 +73,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def front(bucket: distant.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Front]:
+def front(bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Front]:
     """The store in the environment, with a front that can be looked at."""
     server = Front(bucket.port)
     thread = threading.Thread(target=server.serve_forever)
@@ -184,7 +184,7 @@ def test_an_object_that_may_not_be_read_is_not_missing(front):
 
 
 def test_cold_objects_are_listed_with_a_command_that_thaws_them(front, backends):
-    tools.require("aws")
+    programs.require("aws")
     backend = backends.backend(f"{THERE}/cold")
     for key, storage in (("a", "GLACIER"), ("b", "STANDARD_IA"), ("c", "DEEP_ARCHIVE")):
         backend._ask("put_object", key, Body=b"data", StorageClass=storage)

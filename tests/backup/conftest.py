@@ -13,7 +13,7 @@ from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.verify import CHECKSUMS, verify
 from neumann.env.disk import RealDisk
-from tests import distant
+from tests.support import remotes
 
 
 @pytest.fixture(params=["directory", pytest.param("host", marks=pytest.mark.slow), "store"])
@@ -22,12 +22,12 @@ def place(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "store":
         for name, value in request.getfixturevalue("bucket").environ.items():
             monkeypatch.setenv(name, value)
-        return f"s3://{distant.BUCKET}/{uuid.uuid4()}"
+        return f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
     (tmp_path / "repo").mkdir()
     if request.param == "host":
         for name, value in request.getfixturevalue("host").environ.items():
             monkeypatch.setenv(name, value)
-        return f"{distant.ALIAS}:{tmp_path}/repo"
+        return f"{remotes.ALIAS}:{tmp_path}/repo"
     return f"{tmp_path}/repo"
 
 

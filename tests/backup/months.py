@@ -19,8 +19,8 @@ from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
 from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
-from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
-from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
+from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
 DAY = 86_400 * SECOND
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from tests.cli.conftest import Server, run_admin
+from tests.support.cli import Server, run_admin
 
 ALL = {"headers", "log", "backups", "newest tables", "tables"}
 SCOPES = {

@@ -16,9 +16,9 @@ from neumann.backup.integrity import read_backup
 from neumann.backup.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, Corrupt, WrongHistory
-from tests.backends.memory import OBJECT_STORE, MemoryBackend, Storage
 from tests.backup.months import Months, files_in
-from tests.recovery.world import segment_files
+from tests.support.histories import segment_files
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
 
 def backed_up(tmp_path, name, *keys):

@@ -14,7 +14,7 @@ from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BEGUN, CHECK, KINDS, LOG, MARKED, PIN
 from tests.backup.months import DAY, Months, files_in
-from tests.recovery.world import T0
+from tests.support.histories import T0
 
 KEEP = Keep(1, 1, 1)
 

@@ -11,7 +11,7 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.backup.repository import CHECK, RepositoryFiles
 from neumann.env.disk import RealDisk
-from tests.cli.conftest import Admin, Server, run_admin
+from tests.support.cli import Admin, Server, run_admin
 
 PROOFS = (("backup-verify", "--restore"), ("drill",))
 

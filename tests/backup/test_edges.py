@@ -20,9 +20,9 @@ from neumann.backup.upload import remove_leftovers
 from neumann.config import BackupConfig
 from neumann.errors import ArchiveGap, BadInput, Corrupt, RefusedByState
 from neumann.wal.segment_file import intact_frames
-from tests.backends import memory
 from tests.backup.months import DAY, Months, files_in, in_memory
-from tests.recovery.world import SECOND, T0, segment_files
+from tests.support import memory_backend
+from tests.support.histories import SECOND, T0, segment_files
 
 HOUR = 3600 * SECOND
 KEEP = Keep(1, 1, 1)
@@ -234,11 +234,13 @@ def test_a_backup_that_failed_its_check_is_not_a_base_for_a_window(months):
 
 def test_a_table_file_that_the_repository_changes_fails_the_backup(months, monkeypatch):
     storage, repository = in_memory(months)
-    newest, write = repository.find("latest").id, memory._Upload.write
+    newest, write = repository.find("latest").id, memory_backend._Upload.write
     for key in [key for key in storage.objects if key.startswith("tables/")]:
         del storage.objects[key]
     monkeypatch.setattr(
-        memory._Upload, "write", lambda self, data: write(self, data[:20] + bytes([data[20] ^ 1]) + data[21:])
+        memory_backend._Upload,
+        "write",
+        lambda self, data: write(self, data[:20] + bytes([data[20] ^ 1]) + data[21:]),
     )
     with pytest.raises(Corrupt):
         upload.create(repository, months.same_rows(newest), T0)

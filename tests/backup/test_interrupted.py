@@ -17,8 +17,8 @@ from neumann.snapshot.verify import verify_snapshot
 from tests.backup.conftest import problems_in
 from tests.backup.months import Months, files_in
 from tests.backup.steps import Killed, before_step, kill
-from tests.distant import BUCKET, Store
-from tests.recovery.world import SECOND, T0
+from tests.support.histories import SECOND, T0
+from tests.support.remotes import BUCKET, Store
 
 HOUR = 3600 * SECOND
 KEEP = Keep(2, 3, 4)

@@ -22,7 +22,7 @@ from neumann.env.disk import RealDisk
 from neumann.restore.path import survey
 from neumann.restore.summary import survey_json
 from tests.backup.months import Months, in_memory
-from tests.recovery.world import SECOND, segment_files
+from tests.support.histories import SECOND, segment_files
 
 
 def with_segments(root, count):

@@ -16,7 +16,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import errors
-from tests.cli.conftest import Server, run_admin
+from tests.support.cli import Server, run_admin
 
 EXAMPLE = """
 import asyncio, sys

@@ -10,7 +10,7 @@ import pytest
 from neumann import Repository
 from neumann.backup import verify
 from tests.backup.months import Months
-from tests.recovery.world import segment_files
+from tests.support.histories import segment_files
 
 
 @pytest.fixture

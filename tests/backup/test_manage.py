@@ -21,7 +21,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.wal.segment_file import intact_frames
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import Killed, before_step, kill
-from tests.recovery.world import SECOND, T0, segment_files
+from tests.support.histories import SECOND, T0, segment_files
 
 HOUR = 3600 * SECOND
 

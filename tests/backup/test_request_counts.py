@@ -10,9 +10,9 @@ import pytest
 from neumann.env.scratch import Spool
 from neumann.errors import ColdObject
 from neumann.format.times import time_text
-from tests.backends.bucket import LOCATION, serving
-from tests.backup.aged import LAST_POINT, TABLE, time_of, write_aged
-from tests.cli.conftest import run_admin
+from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
+from tests.support.bucket import LOCATION, serving
+from tests.support.cli import run_admin
 
 SEGMENTS, RECENT = 200, 40
 OVERHEAD = 70

@@ -26,8 +26,8 @@ from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months, files_in
-from tests.procedures.cluster import BIN, must
-from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
+from tests.support.cluster import BIN, must
+from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
 
 HOUR = 3600 * SECOND
 KEEP = Keep(2, 4, 20)

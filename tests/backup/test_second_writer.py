@@ -22,7 +22,7 @@ from neumann.errors import RefusedByState, WrongHistory
 from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.backup.months import DAY, Months, files_in
-from tests.recovery.world import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
+from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
 
 KEEP = Keep(1, 1, 1)
 

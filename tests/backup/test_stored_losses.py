@@ -11,7 +11,7 @@ from neumann import Repository
 from neumann.backup.losses import read_losses
 from tests.backup import test_losses
 from tests.backup.test_losses import flip, months, oldest  # noqa: F401
-from tests.recovery.world import segment_files
+from tests.support.histories import segment_files
 
 RELEASED = Path(__file__).parents[1] / "released/losses-v3.json"
 """For each fault, the record that a verification by 0.3.0 wrote. `months` has the same files in each run."""

@@ -17,7 +17,7 @@ from neumann.errors import ArchiveGap, Corrupt, RefusedByState
 from neumann.format import names
 from tests.backup.months import Months, files_in
 from tests.backup.test_copy import corrupt
-from tests.recovery.world import segment_files
+from tests.support.histories import segment_files
 
 
 @pytest.fixture

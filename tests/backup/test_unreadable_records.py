@@ -16,7 +16,7 @@ from neumann.backup.policy import DAY_NS
 from neumann.backup.repository import BACKUP, RepositoryFiles
 from neumann.errors import Corrupt
 from tests.backup.months import Months
-from tests.recovery.world import T0, segment_files
+from tests.support.histories import T0, segment_files
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from bench.__main__ import Answers, questions
 from bench.harness.compare import Result
 from bench.harness.load import Figures, LoadFailed, Missing
 from bench.harness.stage import OURS, THEIRS, Stage
-from tests.procedures.process import StartFailed
+from tests.support.process import StartFailed
 
 
 def figures(rate: float, p50_ms: float = 1.0, max_ms: float = 9.0) -> Figures:

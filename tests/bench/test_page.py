@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from bench.__main__ import questions
-from tests import tools
-from tests.procedures.pages import DOCS, blocks
+from tests.support import programs
+from tests.support.pages import DOCS, blocks
 
 PAGE = DOCS / "internals/performance.md"
 
@@ -23,7 +23,7 @@ def test_every_question_has_its_figures() -> None:
 
 @pytest.mark.slow
 def test_the_command(tmp_path: Path) -> None:
-    tools.require("go")
+    programs.require("go")
     [block] = [block for block in blocks(PAGE) if block.language == "sh"]
     command = block.text.replace("scripts/bench", str(DOCS.parent / "scripts/bench"))
     done = subprocess.run(["bash", "-ec", command], cwd=tmp_path, capture_output=True, text=True)

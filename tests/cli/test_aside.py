@@ -6,10 +6,10 @@ from pathlib import Path
 
 from neumann.archive.targets import LATEST, parse_target
 from neumann.restore import swap
-from tests.cli.conftest import Admin
-from tests.recovery.test_restore import DISK, carry_out, recover, request
-from tests.recovery.test_timelines import number_of, restored
-from tests.recovery.world import Cluster, rows_in
+from tests.archive.test_timelines import number_of, restored
+from tests.restore.test_restore import DISK, carry_out, recover, request
+from tests.support.cli import Admin
+from tests.support.histories import Cluster, rows_in
 
 
 def test_a_state_that_a_restore_has_left_returns_as_a_new_timeline(admin: Admin, tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.http_client import Reply
-from tests.cli.conftest import Admin, Server, run_admin
-from tests.recovery.world import segment_files
+from tests.support.cli import Admin, Server, run_admin
+from tests.support.histories import segment_files
 
 CHECKS: dict[str, tuple[object, ...]] = {
     "wal-verify": (),

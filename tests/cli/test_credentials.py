@@ -10,10 +10,10 @@ from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.env import tls
 from neumann.env.disk import RealDisk
 from neumann.server.access import load
-from tests.cli.conftest import NEUMANN, until
-from tests.ports import free_ports
-from tests.procedures.cluster import BIN, must, run
-from tests.procedures.process import Process
+from tests.support.cli import NEUMANN, until
+from tests.support.cluster import BIN, must, run
+from tests.support.ports import free_ports
+from tests.support.process import Process
 
 ADMIN = BIN / "neumann-admin"
 

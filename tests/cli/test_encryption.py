@@ -12,7 +12,7 @@ import neumann
 from neumann import config
 from neumann.cli.commands import group
 from neumann.errors import ConfigError, WrongKey
-from tests.cli.conftest import run_admin
+from tests.support.cli import run_admin
 
 KEY = "--encryption-key-file"
 READERS = [

@@ -20,8 +20,8 @@ from neumann.cli.commands import COMMON, COMPLETION_VARIABLE, HEADINGS, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.tools.verify_directory import verify_directory
-from tests.cli.conftest import Admin, Server
-from tests.procedures.cluster import BIN
+from tests.support.cli import Admin, Server
+from tests.support.cluster import BIN
 
 EXAMPLES = {name: example for verbs in HEADINGS.values() for name, example in verbs.items()}
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.options import local
-from tests.cli.conftest import NEUMANN, Server, run_admin
+from tests.support.cli import NEUMANN, Server, run_admin
 
 
 def test_a_node_serves_while_nobody_can_take_its_log(tmp_path: Path) -> None:

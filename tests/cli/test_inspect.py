@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from neumann.format import journal
-from tests.cli.conftest import Admin
-from tests.corruption.directory import ARCHIVE, ROOT, kinds, load, make
-from tests.corruption.every import KINDS
+from tests.campaigns.corruption.directory import ARCHIVE, ROOT, kinds, load, make
+from tests.campaigns.corruption.every import KINDS
 from tests.format.examples import JOURNAL
+from tests.support.cli import Admin
 
 TOLD_AS = {
     "sealed segment": "segment",

@@ -13,8 +13,8 @@ import pytest
 
 from neumann.restore import execute, swap
 from neumann.snapshot import renames
-from tests.cli.conftest import Admin, files, until
 from tests.cli.test_offline import make_one_of_two, replay
+from tests.support.cli import Admin, files, until
 
 
 def interrupt(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, *, before: bool) -> None:

@@ -12,7 +12,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt
 from neumann.format.checksum import crc32c
 from neumann.format.table import decode_content
-from tests.procedures.cluster import BIN, Ended, run
+from tests.support.cluster import BIN, Ended, run
 
 HOLE_BYTES = 3 * 1024**3
 

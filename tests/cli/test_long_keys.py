@@ -5,7 +5,7 @@ import json
 import pytest
 
 from neumann.format.limits import KEY_BYTES_MAX
-from tests.cli.conftest import Server
+from tests.support.cli import Server
 
 
 @pytest.fixture(scope="module")

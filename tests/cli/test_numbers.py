@@ -9,7 +9,7 @@ import pytest
 
 from neumann.node import status
 from neumann.replica.metrics import Metrics
-from tests.cli.conftest import Server, run_admin, until
+from tests.support.cli import Server, run_admin, until
 
 MINUTE_NS = 60_000_000_000
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.cli.conftest import Admin, Server
+from tests.support.cli import Admin, Server
 
 NAMES = [
     *("two\nlines", "\r", "\t", "\x1b[31m", "\u2028", "\x85", "\ud7ff\ue000", "é", "e\u0301"),

@@ -17,7 +17,7 @@ from neumann.format.ids import Member as IdsMember
 from neumann.format.names import Paths
 from neumann.node.startup import look
 from neumann.store.manifests import load_newest, write_manifest
-from tests.cli.conftest import Admin, files, find, flip, run_admin
+from tests.support.cli import Admin, files, find, flip, run_admin
 
 # --- inspect ------------------------------------------------------------------------------------------
 

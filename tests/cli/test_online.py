@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import distant
-from tests.cli.conftest import Admin, Ended, Server, run_admin
+from tests.support import remotes
+from tests.support.cli import Admin, Ended, Server, run_admin
 
 
 def test_put_get_delete(ask: Admin) -> None:
@@ -113,18 +113,18 @@ def test_cluster_info_on_another_host(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An operator needs --output for this: a shell takes `> backup:/...` for a path of this machine."""
-    with distant.ssh_host(tmp_path) as host:
+    with remotes.ssh_host(tmp_path) as host:
         environ = {"NEUMANN_ADMIN": server.url, **host.environ}
 
         def ask(*words: object) -> Ended:
             return run_admin(("cluster-info", *words), environ, monkeypatch)
 
         for _ in range(2):
-            assert ask("--output", f"{distant.ALIAS}:{tmp_path}/metadata.json")[:2] == (0, "")
+            assert ask("--output", f"{remotes.ALIAS}:{tmp_path}/metadata.json")[:2] == (0, "")
         written = json.loads((tmp_path / "metadata.json").read_text())
         assert written["cluster_id"] == ask().json["cluster_id"]
         assert not (tmp_path / "metadata.json.tmp").exists()
-        refused = ask("--output", f"{distant.ALIAS}:{tmp_path}/missing/x")
+        refused = ask("--output", f"{remotes.ALIAS}:{tmp_path}/missing/x")
         assert refused.code == 1 and "missing/x can't be written" in refused.err
 
 
@@ -133,11 +133,11 @@ def test_cluster_info_in_the_home_of_another_host(
 ) -> None:
     """Bug: the verb wrote `HOST:FILE` and then failed an assertion. It wanted to sync the file's directory,
     whose name is "" and therefore on no host."""
-    with distant.ssh_host(tmp_path) as host:
+    with remotes.ssh_host(tmp_path) as host:
         keys = tmp_path / "authorized_keys"
         keys.write_text(f'command="cd {tmp_path} && eval \\"$SSH_ORIGINAL_COMMAND\\"" {keys.read_text()}')
         environ = {"NEUMANN_ADMIN": server.url, **host.environ}
-        words = ("cluster-info", "--output", f"{distant.ALIAS}:metadata.json")
+        words = ("cluster-info", "--output", f"{remotes.ALIAS}:metadata.json")
         assert run_admin(words, environ, monkeypatch)[:2] == (0, "")
     assert json.loads((tmp_path / "metadata.json").read_text())["node_id"] == "n1"
 

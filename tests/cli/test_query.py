@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Admin, Server, run_admin
+from tests.support.cli import Admin, Server, run_admin
 
 CITIES = {
     "berlin": {"name": "Berlin", "population": 3_426_354, "time": "CET"},

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli import conftest
-from tests.cli.conftest import Admin, Server, until
+from tests.support import cli
+from tests.support.cli import Admin, Server, until
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ server.main()
 """
     )
     program.chmod(0o755)
-    monkeypatch.setattr(conftest, "NEUMANN", program)
+    monkeypatch.setattr(cli, "NEUMANN", program)
     starting = Server(tmp_path / "server")
     monkeypatch.setenv("CHANGES", str(starting.config))
     starting.start("--bootstrap")
@@ -188,7 +188,7 @@ server.main()
 """
     )
     program.chmod(0o755)
-    monkeypatch.setattr(conftest, "NEUMANN", program)
+    monkeypatch.setattr(cli, "NEUMANN", program)
     node.start("--bootstrap", "--node-id", "n1")
     try:
         node.config.unlink()

@@ -9,7 +9,7 @@ from dataclasses import fields
 from neumann.config import Config
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
-from tests.cli.conftest import Server
+from tests.support.cli import Server
 
 MARKER = "planted-xyzzy"
 

@@ -30,8 +30,8 @@ from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.tools.export_rows import export_rows
-from tests.cli.conftest import Admin, Ended, Server
-from tests.procedures.cluster import BIN, Cluster, must
+from tests.support.cli import Admin, Ended, Server
+from tests.support.cluster import BIN, Cluster, must
 
 CITIES = {f"city {number:05}": {"number": number, "name": f"Città {number}"} for number in range(2500)}
 

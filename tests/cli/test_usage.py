@@ -15,7 +15,7 @@ import pytest
 
 from neumann import __version__
 from neumann.cli.commands import group
-from tests.cli.conftest import Admin
+from tests.support.cli import Admin
 
 UNREACHABLE = "http://127.0.0.1:1"
 

@@ -16,7 +16,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.format.names import Paths
 from neumann.store.manifests import load_newest, write_manifest
-from tests.cli.conftest import Admin, Server, files, find, flip
+from tests.support.cli import Admin, Server, files, find, flip
 
 
 def test_sound_files_verify(admin: Admin, data: Path) -> None:

@@ -15,7 +15,7 @@ import yaml
 
 from neumann import config
 from tests.deploy import DEPLOY
-from tests.procedures.pages import DOCS, blocks
+from tests.support.pages import DOCS, blocks
 
 ANSIBLE = DEPLOY / "ansible"
 INVENTORY = yaml.safe_load((ANSIBLE / "inventory.example.yml").read_text())["all"]

@@ -23,8 +23,8 @@ from neumann.server.access import Access
 from neumann.server.http import HttpCounters
 from neumann.server.metrics import METRICS, PREFIX, metrics_text
 from tests.deploy import DEPLOY
-from tests.node.nodes import config_of, one_node, put
-from tests.procedures.pages import DOCS
+from tests.support.nodes import config_of, one_node, put
+from tests.support.pages import DOCS
 
 RUNBOOK = (DOCS / "runbook.md").read_text()
 OF_PROMETHEUS = {"up"}

@@ -29,8 +29,8 @@ from neumann.errors import (
     WrongHistory,
 )
 from tests.deploy import DEPLOY
-from tests.procedures.pages import DOCS, blocks
-from tests.procedures.site import dialogue
+from tests.support.pages import DOCS, blocks
+from tests.support.site import dialogue
 
 BACKUP_GUIDE = DOCS / "guides/backup-and-restore.md"
 UNITS = sorted(path.name for path in (DEPLOY / "systemd").iterdir())

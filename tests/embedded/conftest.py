@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.embedded.apps import is_running, until
+from tests.support.apps import is_running, until
 
 
 @pytest.fixture(autouse=True)

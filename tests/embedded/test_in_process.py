@@ -23,8 +23,8 @@ from neumann import Put
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, ConfigError
 from neumann.runtime import real_env
-from tests.node.test_expiry import Clock
-from tests.procedures.cluster import Cluster
+from tests.replica.test_expiry import Clock
+from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
 

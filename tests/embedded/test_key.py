@@ -14,11 +14,11 @@ from neumann.backup.admission import refuse_clear_text
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
 from neumann.protection.log_files import ensure_history
-from tests.cli.conftest import run_admin
-from tests.embedded.apps import until
-from tests.ports import free_ports
-from tests.recovery.world import Cluster
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
+from tests.support.apps import until
+from tests.support.cli import run_admin
+from tests.support.histories import Cluster
+from tests.support.ports import free_ports
 
 
 def names_in(directory):

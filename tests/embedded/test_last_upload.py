@@ -7,7 +7,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import Unavailable
-from tests.embedded.apps import until
+from tests.support.apps import until
 
 
 class Outage:

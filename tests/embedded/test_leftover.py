@@ -12,8 +12,8 @@ from neumann.backends.keys import create_key_file
 from neumann.embedded.leftover import Leftover, compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.errors import WrongHistory, WrongKey
-from tests.embedded.apps import cluster_settings, node_pid, until
 from tests.embedded.test_protect import keys
+from tests.support.apps import cluster_settings, node_pid, until
 
 
 def start(name, protect="repo", **settings):

@@ -10,8 +10,8 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
 from neumann.format import journal, names
-from tests.embedded.apps import App, node_pid, until
 from tests.node.test_lost_directory import LOSSES, files_in
+from tests.support.apps import App, node_pid, until
 
 
 def refuses(db):

@@ -15,8 +15,8 @@ import neumann
 import neumann.sync
 from neumann.env import local
 from neumann.errors import BadInput, InUse
-from tests.embedded.apps import node_pid, until
 from tests.embedded.test_in_process import run
+from tests.support.apps import node_pid, until
 
 
 @pytest.mark.parametrize("shared", [False, True])

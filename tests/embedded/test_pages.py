@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.embedded.apps import run_readme_cluster
-from tests.procedures.cluster import must
-from tests.procedures.pages import DOCS, blocks
+from tests.support.apps import run_readme_cluster
+from tests.support.cluster import must
+from tests.support.pages import DOCS, blocks
 
 BLOCKS = [block for block in blocks(DOCS / "guides/embedding.md") if block.language == "python"]
 

@@ -14,9 +14,9 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
-from tests.embedded.apps import cluster_settings, node_pid, until
 from tests.embedded.test_in_process import run
 from tests.embedded.test_shared import admin
+from tests.support.apps import cluster_settings, node_pid, until
 
 
 def keys(db):

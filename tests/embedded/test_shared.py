@@ -19,11 +19,11 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
-from tests.embedded.apps import App, cluster_settings, is_running, node_pid, until
 from tests.embedded.test_in_process import run
-from tests.ports import free_ports
-from tests.procedures.cluster import BIN, Cluster
-from tests.procedures.cluster import run as run_command
+from tests.support.apps import App, cluster_settings, is_running, node_pid, until
+from tests.support.cluster import BIN, Cluster
+from tests.support.cluster import run as run_command
+from tests.support.ports import free_ports
 
 COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
 

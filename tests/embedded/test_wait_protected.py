@@ -7,8 +7,8 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput, RefusedByState, Unavailable
-from tests.embedded.apps import cluster_settings
 from tests.embedded.test_last_upload import Outage, is_uploaded
+from tests.support.apps import cluster_settings
 
 
 def test_a_store_that_nothing_protects_refuses(tmp_path):

@@ -18,11 +18,11 @@ from pathlib import Path
 import pytest
 
 import neumann
-from tests import distant
-from tests.embedded.apps import cluster_settings, is_running, node_pid, until
-from tests.ports import free_ports
-from tests.procedures.cluster import BIN, must
-from tests.procedures.pages import DOCS
+from tests.support import remotes
+from tests.support.apps import cluster_settings, is_running, node_pid, until
+from tests.support.cluster import BIN, must
+from tests.support.pages import DOCS
+from tests.support.ports import free_ports
 
 # The FastAPI example, with two routes for the test.
 BLOCKABLE = """
@@ -147,11 +147,11 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
             *(f"{n}=127.0.0.1" for n in peers),
         ]
     )
-    backups = f"s3://{distant.BUCKET}/carts"
+    backups = f"s3://{remotes.BUCKET}/carts"
     environ = {"PEERS": ",".join(map("=".join, peers.items())), "CERTS": "certs", "BACKUPS": backups}
     command = "uvicorn blockable:app --workers 2 --port {port} --no-access-log"
     with contextlib.ExitStack() as stack:
-        for name, value in stack.enter_context(distant.store()).environ.items():
+        for name, value in stack.enter_context(remotes.store()).environ.items():
             monkeypatch.setenv(name, value)
         instances = {
             n: stack.enter_context(Instance(tmp_path / n, command, environ | {"NODE_ID": n})) for n in peers

@@ -16,7 +16,7 @@ from neumann.env import net as net_module
 from neumann.env.net import RealNet
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 class Server(asyncio.Protocol):

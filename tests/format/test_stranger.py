@@ -23,7 +23,7 @@ from neumann.store.manifests import write_manifest
 from neumann.store.table_writer import write_table
 from neumann.wal import Log, LogFiles
 from tests.format import stranger
-from tests.store.rows import Rows, in_order, live, manifest_of, some_rows
+from tests.support.rows import Rows, in_order, live, manifest_of, some_rows
 from tests.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE
 
 COMMANDS = [

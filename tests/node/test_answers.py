@@ -15,7 +15,7 @@ import neumann
 from neumann.errors import NeumannError, OutcomeUnknown, StorageFailed, Unavailable
 from neumann.format.command import row_key
 from neumann.replica.responses import FutureSink, Version
-from tests.node.nodes import (
+from tests.support.nodes import (
     cluster,
     config_of,
     configs_of,

@@ -12,7 +12,7 @@ from neumann.errors import StorageFailed
 from neumann.format import node_files
 from neumann.replica.responses import end_all
 from neumann.wal import TwoSlotFile
-from tests.node.nodes import config_of, leads, one_node, start, until, write_rows
+from tests.support.nodes import config_of, leads, one_node, start, until, write_rows
 
 
 def _failing(what: str, told: list[str]) -> Any:

@@ -14,7 +14,7 @@ import pytest
 
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
-from tests.node.nodes import config_of, keys_of, one_node, start, write_rows
+from tests.support.nodes import config_of, keys_of, one_node, start, write_rows
 
 
 @pytest.mark.parametrize("takes_backup", [True, False])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.node.nodes import cluster, leads, start, until, write_rows
+from tests.support.nodes import cluster, leads, start, until, write_rows
 
 
 async def test_a_node_says_that_its_state_is_damaged(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from neumann.restore import adopt
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.snapshot.publish import list_published
-from tests.node.nodes import config_of, configs_of, one_node, start, until
-from tests.recovery.world import Cluster, copy_tree
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
+from tests.support.histories import Cluster, copy_tree
+from tests.support.nodes import config_of, configs_of, one_node, start, until
 
 
 async def test_a_shortened_answer_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

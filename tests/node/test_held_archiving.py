@@ -15,8 +15,8 @@ from neumann.restore.adopt import empty_base
 from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import real_env
-from tests.node.nodes import config_of, one_node, until, write_rows
-from tests.node.test_archiving import archive_in, archiving, settings
+from tests.replica.test_archiving import archive_in, archiving, settings
+from tests.support.nodes import config_of, one_node, until, write_rows
 
 
 async def make_clone(root: Path, node_id: str) -> None:

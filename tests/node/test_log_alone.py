@@ -10,7 +10,7 @@ from neumann.node.node import Node
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from neumann.server import rpc
-from tests.node.nodes import Running, config_of, configs_of, one_node, start, until, write_rows
+from tests.support.nodes import Running, config_of, configs_of, one_node, start, until, write_rows
 
 
 async def test_no_empty_cluster_is_created_beside_a_peer_with_only_a_log(tmp_path):

@@ -16,7 +16,7 @@ from neumann.errors import InUse, StorageFailed, Unavailable
 from neumann.node import host
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from tests.node.nodes import config_of, keys_of, leads, one_node, put, until
+from tests.support.nodes import config_of, keys_of, leads, one_node, put, until
 
 
 def empty(data):

@@ -12,7 +12,7 @@ from neumann.env import Env
 from neumann.errors import Unavailable
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from tests.node.nodes import config_of, leads, until
+from tests.support.nodes import config_of, leads, until
 
 
 def protected(root: Path, place: Path) -> Config:

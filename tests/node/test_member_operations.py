@@ -13,7 +13,7 @@ from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, Refuse
 from neumann.node import operations, status
 from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.replica.responses import FutureSink
-from tests.node.nodes import (
+from tests.support.nodes import (
     Running,
     cluster,
     config_of,
@@ -25,7 +25,7 @@ from tests.node.nodes import (
     until,
     write_rows,
 )
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 
 def _leader(running: list[Running]) -> Running:

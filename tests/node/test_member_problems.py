@@ -3,8 +3,8 @@
 import asyncio
 
 from neumann.node import status
-from tests.node.nodes import cluster, leads, until, write_rows
-from tests.node.test_repair import flip, scrubbed, tables
+from tests.replica.test_repair import flip, scrubbed, tables
+from tests.support.nodes import cluster, leads, until, write_rows
 
 
 def leader_of(running):

@@ -24,7 +24,7 @@ from neumann.format.message import Envelope, VoteReply, VoteRequest
 from neumann.node import operations, status
 from neumann.replica.leader import Membership
 from neumann.replica.replica import Replica
-from tests.node.nodes import (
+from tests.support.nodes import (
     Running,
     cluster,
     config_of,

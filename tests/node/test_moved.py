@@ -15,7 +15,8 @@ from neumann.errors import RefusedByState
 from neumann.node.startup import Action, DiskState, PeerReport, look
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
-from tests.node.nodes import (
+from tests.node.test_startup import OLD, choose, leader
+from tests.support.nodes import (
     Running,
     cluster,
     config_of,
@@ -29,8 +30,7 @@ from tests.node.nodes import (
     until,
     write_rows,
 )
-from tests.node.test_startup import OLD, choose, leader
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 MOVED = DiskState(vote=True, history=OLD, moved="from h:1 to h:2", end=(3, 40))
 

@@ -18,11 +18,11 @@ from neumann.format import names, node_files
 from neumann.format.names import Paths
 from neumann.replica.opening import open_replica
 from neumann.runtime import real_env
-from tests.crash.runs import make
-from tests.crash.witness import LIMIT_S, Witness
-from tests.node.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
-from tests.sim.machine import Machine
-from tests.sim.record import Change
+from tests.campaigns.crash.runs import make
+from tests.campaigns.crash.witness import LIMIT_S, Witness
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.record import Change
+from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, start, until, write_rows
 
 
 class _Full(RealDisk):

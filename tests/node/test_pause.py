@@ -13,7 +13,7 @@ from neumann.errors import Paused
 from neumann.format import names
 from neumann.format.frame import Frame
 from neumann.wal import Log
-from tests.node.nodes import config_of, one_node, put, start, until
+from tests.support.nodes import config_of, one_node, put, start, until
 
 
 async def test_resume_reports_the_index_of_the_pause_after_a_restart(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from neumann.node.node import Node
 from neumann.node.queries import QUERIES_MAX
 from neumann.query.statement import QueryResult
 from neumann.store.view import View
-from tests.node.nodes import cluster, config_of, one_node, put, until
+from tests.support.nodes import cluster, config_of, one_node, put, until
 
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 

@@ -13,7 +13,8 @@ from neumann.node import rejoin
 from neumann.node.rejoin import consenting_leader, refusal
 from neumann.node.startup import DiskState, PeerReport
 from neumann.replica.peers import SILENT_TIMEOUTS
-from tests.node.nodes import (
+from tests.node.test_startup import ALL, NEW, OLD, leader
+from tests.support.nodes import (
     Running,
     cluster,
     config_of,
@@ -25,7 +26,6 @@ from tests.node.nodes import (
     until,
     write_rows,
 )
-from tests.node.test_startup import ALL, NEW, OLD, leader
 
 VOTER_DISK = DiskState(vote=True, history=OLD)
 SOLE = VOTER_DISK._replace(sole_voter=True)

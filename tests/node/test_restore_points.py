@@ -16,7 +16,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from tests.node.nodes import config_of, one_node, put, until
+from tests.support.nodes import config_of, one_node, put, until
 
 
 class _Watched(RealDisk):

@@ -8,7 +8,7 @@ import pytest
 
 import neumann
 from neumann.format import limits, rpc
-from tests.node.nodes import config_of, one_node, put, write_rows
+from tests.support.nodes import config_of, one_node, put, write_rows
 
 VALUE = "x" * 200_000
 ROWS = 300

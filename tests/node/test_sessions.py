@@ -15,7 +15,7 @@ from neumann.format.ids import VOTER
 from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
 from neumann.replica.responses import FutureSink
-from tests.node.nodes import (
+from tests.support.nodes import (
     config_of,
     configs_of,
     is_formed,

@@ -14,8 +14,8 @@ from neumann.format.names import Paths
 from neumann.node.rejoin import refusal
 from neumann.node.startup import Action, Data, Decision, DiskState, PeerReport, decide, look
 from neumann.restore import adopt
-from tests.recovery.world import Cluster, segment_files
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
+from tests.support.histories import Cluster, segment_files
 
 CLUSTER, OTHER = b"c" * 16, b"o" * 16
 ROOT = HistoryRecord(Timeline(1, 11), None, 0, 0, 0, 0, 1, "bootstrap")

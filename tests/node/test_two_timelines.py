@@ -14,8 +14,8 @@ from neumann.errors import Unavailable
 from neumann.node import fencing, host
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
-from tests.node.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
-from tests.ports import free_ports
+from tests.support.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
+from tests.support.ports import free_ports
 
 
 async def formed(configs: list[Config]) -> list[Running]:

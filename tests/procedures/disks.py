@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 Digests = Mapping[str, str]
 """File name -> SHA-256 of its bytes."""

@@ -1,10 +1,10 @@
-"""A slice of `python -m tests.advice --real 40`."""
+"""A slice of `scripts/campaign advice --real 40`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.advice.real import RealDeadEnd
+from tests.campaigns.advice.real import RealDeadEnd
 
 
 def test_what_real_nodes_say_leads_out(tmp_path: Path) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 import tomllib
 
-from tests.procedures.cluster import Cluster, must
-from tests.procedures.pages import DOCS, blocks
-from tests.procedures.site import Site
+from tests.support.cluster import Cluster, must
+from tests.support.pages import DOCS, blocks
+from tests.support.site import Site
 
 PAGE = DOCS / "guides/backup-and-restore.md"
 

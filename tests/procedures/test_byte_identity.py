@@ -14,8 +14,8 @@ import pytest
 
 import neumann
 from neumann.errors import ConditionFailed
-from tests.procedures.cluster import Cluster, Member
 from tests.procedures.disks import assert_same_disks, compare_disks, read_disk
+from tests.support.cluster import Cluster, Member
 
 ROWS, IN_FLIGHT, KEYS = 600, 64, 200
 SECTIONS = {

@@ -6,7 +6,7 @@ import os
 import signal
 
 import neumann.sync
-from tests.procedures.cluster import Cluster
+from tests.support.cluster import Cluster
 
 
 def test_a_tls_connection_to_a_frozen_server(tmp_path):

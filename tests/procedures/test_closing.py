@@ -19,8 +19,8 @@ import pytest
 
 import neumann
 from neumann.errors import Unavailable
-from tests.procedures.cluster import BIN, Cluster, Member, must, run
-from tests.procedures.pages import DOCS
+from tests.support.cluster import BIN, Cluster, Member, must, run
+from tests.support.pages import DOCS
 
 PAGE = (DOCS / "guides/security.md").read_text()
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.procedures.cluster import Cluster, Member
 from tests.procedures.disks import compare_disks
+from tests.support.cluster import Cluster, Member
 
 WRITERS = 6
 LOAD_BEFORE_KILL_S, LOAD_AFTER_S = 1.5, 3.0

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.advice.steps import steps
-from tests.cli.conftest import flip
-from tests.procedures.cluster import Cluster, Member
+from tests.campaigns.advice.steps import steps
+from tests.support.cli import flip
+from tests.support.cluster import Cluster, Member
 
 ROWS = 12
 SECTIONS = {

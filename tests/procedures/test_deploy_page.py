@@ -8,9 +8,9 @@ import shutil
 import pytest
 
 import neumann.sync
-from tests import distant
-from tests.procedures.pages import DOCS, blocks
-from tests.procedures.site import Site
+from tests.support import remotes
+from tests.support.pages import DOCS, blocks
+from tests.support.site import Site
 
 PAGE = DOCS / "guides/deploy.md"
 
@@ -38,7 +38,7 @@ def test_three_nodes_with_encrypted_s3_backups(tmp_path, monkeypatch):
     site = Site(tmp_path, PAGE, {})
     site.replaced = {f"10.0.0.{number}": "127.0.0.1" for number in (1, 2, 3)}
     site.environ = {"NEUMANN_ADMIN": ""}  # commands must find the node from its configuration
-    with distant.store() as bucket:
+    with remotes.store() as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
         try:

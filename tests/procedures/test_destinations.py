@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import distant, tools
-from tests.procedures.cluster import BIN, Cluster, Member
+from tests.support import programs, remotes
+from tests.support.cluster import BIN, Cluster, Member
 
 ROWS = 30
 
@@ -57,12 +57,12 @@ QUICK = ("aws",)
 def test_archived_and_brought_back(
     name: str,
     tmp_path: Path,
-    host: distant.SshHost,
-    bucket: distant.Store,
+    host: remotes.SshHost,
+    bucket: remotes.Store,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     command, copy, kind = COMMANDS[name]
-    tools.require(*(tool for tool in ("aws", "rsync") if tool in command + copy))
+    programs.require(*(tool for tool in ("aws", "rsync") if tool in command + copy))
     for variable, value in {**host.environ, **bucket.environ}.items():
         monkeypatch.setenv(variable, value)
     there = tmp_path / "there"
@@ -71,8 +71,8 @@ def test_archived_and_brought_back(
         (there / "snapshots").mkdir()
     places = {
         "directory": str(there),
-        "host": f"{distant.ALIAS}:{there}",
-        "store": f"s3://{distant.BUCKET}/{uuid.uuid4()}",
+        "host": f"{remotes.ALIAS}:{there}",
+        "store": f"s3://{remotes.BUCKET}/{uuid.uuid4()}",
     }
     place = places[kind]
     words = {
@@ -80,7 +80,7 @@ def test_archived_and_brought_back(
         "place": place,
         "config": host.config,
         "ssh": host.environ["NEUMANN_SSH"],
-        "aws": " ".join(distant.aws_command()),
+        "aws": " ".join(remotes.aws_command()),
         "bin": BIN,
     }
     wal = {"archive_command": command.format(**words), "archive_timeout": 600}

@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests import tools
-from tests.procedures.cluster import Cluster, Member
-from tests.procedures.process import Process
+from tests.support import programs
+from tests.support.cluster import Cluster, Member
+from tests.support.process import Process
 
 CALLS = "fdatasync,sendto,sendmsg,writev,write"
 LINE = re.compile(
@@ -71,7 +71,7 @@ def _is_everywhere(status: dict[str, Any]) -> bool:
 
 
 def test_two_nodes_sync_the_log_before_the_reply(tmp_path: Path) -> None:
-    tools.require("strace")
+    programs.require("strace")
     with Cluster(tmp_path) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)

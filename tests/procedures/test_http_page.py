@@ -15,10 +15,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests import tools
 from tests.procedures import readme
-from tests.procedures.cluster import Cluster, Member, must, run
-from tests.procedures.pages import DOCS, blocks
+from tests.support import programs
+from tests.support.cluster import Cluster, Member, must, run
+from tests.support.pages import DOCS, blocks
 
 PAGE = DOCS / "guides/http.md"
 PRINTED = "http://127.0.0.1:9090"
@@ -26,7 +26,7 @@ WORKERS, JOBS = 3, 40
 
 
 def test_the_commands_say_what_is_printed(tmp_path: Path) -> None:
-    tools.require("curl")
+    programs.require("curl")
     texts = [block.text for block in blocks(PAGE) if block.language == "console"]
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
@@ -37,7 +37,7 @@ def test_the_commands_say_what_is_printed(tmp_path: Path) -> None:
 @contextlib.contextmanager
 def queue_at(url: str, directory: Path, workers: int) -> Iterator[Path]:
     """The page's script. Its workers write each job into the file `done`."""
-    tools.require("curl")
+    programs.require("curl")
     [text] = [block.text for block in blocks(PAGE) if block.language == "sh"]
     assert len([line for line in text.splitlines() if line]) <= 30
     queue, job = directory / "queue", directory / "job"

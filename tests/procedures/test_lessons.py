@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.procedures.cluster import Cluster
 from tests.procedures.disks import compare_disks
+from tests.support.cluster import Cluster
 
 
 def test_rqlite_2050_1088_a_follower_is_asked_for_a_backup(cluster: Cluster, archive: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 pytestmark = pytest.mark.timeout(300)
 ROWS = 30

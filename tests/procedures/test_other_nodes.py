@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 BESIDE_S = 4.0
 """Several election timeouts of the default configuration."""

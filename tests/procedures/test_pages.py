@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.procedures.pages import DOCS, blocks
+from tests.support.pages import DOCS, blocks
 
 EXECUTED = {
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py

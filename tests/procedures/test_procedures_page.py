@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import distant, tools
-from tests.procedures.pages import DOCS, Block, blocks
-from tests.procedures.site import NODES, Site, Typed, dialogue
+from tests.support import programs, remotes
+from tests.support.pages import DOCS, Block, blocks
+from tests.support.site import NODES, Site, Typed, dialogue
 
 PAGE = DOCS / "guides/standard-tools.md"
 _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
@@ -95,14 +95,14 @@ class ByHand(Site):
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
-    tools.require("curl", "rsync", "aws")
+    programs.require("curl", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
     made = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
     for name in ("wal", "snapshots"):
         (repository / name).mkdir(parents=True)
     (tmp_path / "sshd").mkdir()
-    with distant.ssh_host(tmp_path / "sshd") as host, distant.store() as bucket:
+    with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:
         host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)

@@ -18,8 +18,8 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import ConditionFailed, NeumannError, TimelineChanged, WrongHistory
-from tests.procedures.cluster import Cluster, must
-from tests.procedures.pages import DOCS, Block, blocks
+from tests.support.cluster import Cluster, must
+from tests.support.pages import DOCS, Block, blocks
 
 ROOT = DOCS.parent
 PRINTED = "h1:7878,h2:7878,h3:7878"

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests import tools
 from tests.procedures import readme
-from tests.procedures.cluster import Cluster
 from tests.procedures.readme import ROOT
+from tests.support import programs
+from tests.support.cluster import Cluster
 
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
-    "scripts/test": ("tests/test_config.py",),
+    "scripts/test": ("tests/config/test_config.py",),
     "scripts/bench": ("--help",),
 }
 """Options that make a script's run short."""
@@ -44,7 +44,7 @@ def test_the_script_executes_the_section(section: str) -> None:
 
 
 def test_curl_prints_what_the_readme_shows(tmp_path: Path) -> None:
-    tools.require("curl")
+    programs.require("curl")
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
         own = cluster.members[0].admin_url

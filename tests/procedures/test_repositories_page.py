@@ -11,10 +11,10 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests import distant, tools
-from tests.ports import free_ports
-from tests.procedures.cluster import BIN, must
-from tests.procedures.pages import DOCS, blocks
+from tests.support import programs, remotes
+from tests.support.cluster import BIN, must
+from tests.support.pages import DOCS, blocks
+from tests.support.ports import free_ports
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def run_block(tmp_path, monkeypatch):
         [text] = [block.text for block in blocks(DOCS / "guides/repositories.md") if word in block.text]
         own = {
             "pip install": ": pip install",
-            "aws ": f"{shlex.join(distant.aws_command())} ",
+            "aws ": f"{shlex.join(remotes.aws_command())} ",
             "file://": f"file://{DOCS.parent}/",
             "/mnt/": f"{tmp_path}/",
             "/etc/neumann/": f"{tmp_path}/",
@@ -39,7 +39,7 @@ def run_block(tmp_path, monkeypatch):
 
     for key, port in zip(("LISTEN", "ADMIN_LISTEN"), free_ports(2), strict=True):
         monkeypatch.setenv(f"NEUMANN_NODE__{key}", f"127.0.0.1:{port}")  # commands look for a running node
-    with distant.store() as bucket:
+    with remotes.store() as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
         yield run
@@ -53,13 +53,13 @@ def back_up_one_row(directory, location):
 
 @pytest.mark.slow
 def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp_path, monkeypatch):
-    tools.require("aws", "rclone")
+    programs.require("aws", "rclone")
     run_block("put-bucket-versioning")
     back_up_one_row(tmp_path / "data", "s3://backups/neumann")
     time.sleep(2.01 - time.time() % 1)  # object versions have times in whole seconds
     before = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(1.01)
-    must([*distant.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
+    must([*remotes.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
 
     remote = {
         "TYPE": "s3",

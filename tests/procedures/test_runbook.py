@@ -8,15 +8,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import tools
-from tests.procedures.cluster import BIN, Cluster, Ended, Member, run
+from tests.support import programs
+from tests.support.cluster import BIN, Cluster, Ended, Member, run
 
 NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    tools.require("curl")
+    programs.require("curl")
     with Cluster(tmp_path_factory.mktemp("cluster"), ids=NODES) as running:
         running.start("--bootstrap")
         running.wait_voters(3)

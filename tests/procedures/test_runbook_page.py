@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.commands import group
-from tests import tools
-from tests.procedures.pages import DOCS, blocks
-from tests.procedures.site import Site, dialogue
+from tests.support import programs
+from tests.support.pages import DOCS, blocks
+from tests.support.site import Site, dialogue
 
 PAGE = DOCS / "runbook.md"
 DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upgrade", "standard-tools"))
@@ -35,7 +35,7 @@ LINES_MAX, COMMANDS_MAX = 300, 5
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    tools.require("curl")
+    programs.require("curl")
     made = Site(tmp_path, PAGE, {"backup": {"protect": str(tmp_path / "backup/backups/neumann")}})
     try:
         yield made

@@ -6,7 +6,7 @@ import json
 import time
 from pathlib import Path
 
-from tests.procedures.cluster import Cluster, Member
+from tests.support.cluster import Cluster, Member
 
 
 def test_old_members_that_start_beside_a_restored_node_do_not_serve(cluster: Cluster, archive: Path) -> None:

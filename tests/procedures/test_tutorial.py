@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 
-from tests.ports import free_ports
-from tests.procedures.cluster import BIN, run
-from tests.procedures.pages import DOCS, blocks
 from tests.procedures.readme import dialogue
-from tests.procedures.site import pattern
+from tests.support.cluster import BIN, run
+from tests.support.pages import DOCS, blocks
+from tests.support.ports import free_ports
+from tests.support.site import pattern
 
 SEPARATOR = "=== next command ==="
 

@@ -20,9 +20,9 @@ import pytest
 import neumann.sync
 from neumann.errors import RefusedByState
 from neumann.format.limits import FEATURE_LEVEL
-from tests.procedures.cluster import Cluster, Member, must
 from tests.procedures.disks import compare_disks
 from tests.procedures.test_cluster import Writer, scan
+from tests.support.cluster import Cluster, Member, must
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RELEASED = {1: "2d20e1a", 2: "f28885f"}

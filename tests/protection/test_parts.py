@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.backends.memory import FILE_SYSTEM
 from tests.protection.test_simulated import simulated
+from tests.support.memory_backend import FILE_SYSTEM
 
 
 @simulated

@@ -1,4 +1,4 @@
-"""One line of configuration protects a cluster. `python -m tests.protection` destroys it more often."""
+"""One line of configuration protects a cluster. `scripts/campaign losses` destroys it more often."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ import neumann.sync
 from neumann.config import BackupConfig
 from neumann.format.status import Status
 from neumann.protection import Protection
-from tests.node.nodes import config_of, one_node, until
-from tests.procedures.cluster import Cluster, Member
+from tests.campaigns.losses.scenario import Disasters, environment, is_protected, place
 from tests.protection import PROTECTION_METRICS
-from tests.protection.losses import Disasters, environment, is_protected, place
+from tests.support.cluster import Cluster, Member
+from tests.support.nodes import config_of, one_node, until
 
 REPLAY = ("wal-replay", "--until", "latest", "--yes")
 

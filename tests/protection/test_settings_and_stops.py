@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from tests.protection.sim.scenario import new_key_file
+from tests.campaigns.protection.scenario import new_key_file
 from tests.protection.test_simulated import simulated
 
 

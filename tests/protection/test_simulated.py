@@ -12,11 +12,11 @@ from neumann.format.status import Status
 from neumann.protection import leadership, monitor
 from neumann.protection.listings import Listings
 from neumann.protection.service import Protection
-from tests.backends.memory import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
-from tests.protection.sim.scenario import Scenario, new_key_file, simulate
-from tests.protection.sim.world import DAY_S, Host, Unversioned
-from tests.sim.disk import SimDisk
-from tests.sim.loop import SimLoop
+from tests.campaigns.protection.scenario import Scenario, new_key_file, simulate
+from tests.campaigns.protection.world import DAY_S, Host, Unversioned
+from tests.campaigns.sim.disk import SimDisk
+from tests.campaigns.sim.loop import SimLoop
+from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend
 
 BOTH = pytest.mark.parametrize("kind", [OBJECT_STORE, FILE_SYSTEM], ids=["bucket", "directory"])
 

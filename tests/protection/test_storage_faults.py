@@ -7,10 +7,10 @@ import pytest
 from neumann.archive.catalog import Catalog
 from neumann.errors import Unavailable
 from neumann.protection import log_files
-from tests.backends.memory import FILE_SYSTEM, MemoryBackend
-from tests.protection.sim.scenario import new_key_file
+from tests.campaigns.protection.scenario import new_key_file
+from tests.campaigns.sim.disk import SimDisk
 from tests.protection.test_simulated import BOTH, simulated
-from tests.sim.disk import SimDisk
+from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
 
 async def write_parts(it, count=3):

@@ -12,7 +12,7 @@ import pytest
 
 from neumann.format.times import time_text
 from neumann.store.view import View
-from tests.query.state import SECOND_NS, State, ask, rows_of
+from tests.support.query_state import SECOND_NS, State, ask, rows_of
 
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")

@@ -7,8 +7,8 @@ import pytest
 from neumann.errors import BadInput
 from neumann.query import columns
 from neumann.query.statement import warnings_of
-from tests.query.state import State, ask, rows_of
 from tests.query.test_statement import Counting
+from tests.support.query_state import State, ask, rows_of
 
 ROWS = 600
 

@@ -16,7 +16,7 @@ from neumann.query import columns
 from neumann.query.columns import COLUMNS_MAX
 from neumann.query.statement import run, warnings_of
 from neumann.store.view import View
-from tests.query.state import INDEX, State, ask, nothing, rows_of
+from tests.support.query_state import INDEX, State, ask, nothing, rows_of
 
 CITIES = {
     "berlin": {"name": "Berlin", "country": "DE", "population": 3_426_354},

@@ -11,8 +11,8 @@ from neumann.format.ids import Incarnation, LogPoint
 from neumann.format.message import AppendReply
 from neumann.raft import Role, invariants
 from neumann.raft.invariants import Observation
-from tests.mutations.plant import planted
-from tests.mutations.table import MUTATIONS
+from tests.campaigns.mutations.plant import planted
+from tests.campaigns.mutations.table import MUTATIONS
 from tests.raft.build import append, core_with, frames
 from tests.raft.disk import BASE, candidate, storage_of
 from tests.raft.harness import World

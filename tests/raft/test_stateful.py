@@ -17,8 +17,8 @@ from hypothesis.stateful import (
 )
 
 from neumann.format.ids import LEARNER, VOTER, Configuration
-from tests.mutations.plant import planted
-from tests.mutations.table import MUTATIONS
+from tests.campaigns.mutations.plant import planted
+from tests.campaigns.mutations.table import MUTATIONS
 from tests.raft.disk import members
 from tests.raft.harness import ELECTION_TICKS, World
 from tests.raft.test_chaos import recover

@@ -9,8 +9,8 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from tests.procedures.cluster import Cluster
 from tests.released import data, surface
+from tests.support.cluster import Cluster
 
 HERE = Path(__file__).parent
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.procedures.cluster import Cluster, Member, copy, must
+from tests.support.cluster import Cluster, Member, copy, must
 
 HOSTS = {f"n{number}": f"127.78.1.{number}:27878" for number in (1, 2, 3)}
 POINT = "half-way"

@@ -18,7 +18,7 @@ import neumann.sync
 from neumann.cli.commands import group
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
-from tests.procedures.cluster import BIN, Member, must
+from tests.support.cluster import BIN, Member, must
 
 Fact = str | dict[str, str]
 """A value, or the parts of a thing. A later release may add parts, but none that a caller has to give."""

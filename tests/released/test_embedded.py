@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from tests.procedures.cluster import must
+from tests.support.cluster import must
 
 UNUSUAL_VALUES = {
     "key ": {"an empty": "value", "nested": [[], {}, None]},

@@ -10,8 +10,8 @@ import pytest
 import neumann.sync
 from neumann import Put
 from neumann.errors import RefusedByState
-from tests.procedures.cluster import BIN, Cluster, must
 from tests.released import data, surface
+from tests.support.cluster import BIN, Cluster, must
 
 HERE = Path(__file__).parent
 STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.json"))

@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 from typing import Any, Self
 
-from tests.ports import free_ports
-from tests.tools import require
+from tests.support.ports import free_ports
+from tests.support.programs import require
 
 _FLAGS = (
     "--headless",

@@ -7,9 +7,9 @@ import time
 from itertools import cycle
 from pathlib import Path
 
-from tests.procedures.cluster import Cluster, Member
 from tests.procedures.drill.cities import TABLE, cities
 from tests.server.browser import Browser
+from tests.support.cluster import Cluster, Member
 
 README_PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 _STEP_S = 8.0

@@ -29,9 +29,9 @@ from neumann.format.limits import KEY_BYTES_MAX
 from neumann.server import rpc as rpc_server
 from neumann.server.http_fast_path import _read_head
 from neumann.server.tokens import parse_tokens
-from tests.cli.conftest import Server
-from tests.query.state import State, ask
 from tests.server.conftest import serving
+from tests.support.cli import Server
+from tests.support.query_state import State, ask
 
 SEEDS = range(3)
 FLOOD_BYTES = 100_000

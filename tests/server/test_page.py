@@ -15,8 +15,8 @@ from urllib.parse import quote
 import pytest
 
 from neumann import __version__
-from tests.procedures.cluster import BIN, Cluster, must
 from tests.server.browser import Browser
+from tests.support.cluster import BIN, Cluster, must
 
 TOKEN = "s3cret"
 

@@ -19,7 +19,7 @@ from neumann.format.message import Append, AppendReply, Envelope, Status, Timeou
 from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
-from tests.node.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.nodes import config_of, one_node, put, unhandled_errors
 
 ANSWER_TIMEOUT_S = 10.0
 

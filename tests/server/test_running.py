@@ -10,7 +10,7 @@ import pytest
 from neumann.errors import NeumannError
 from neumann.format.message import Envelope, VoteRequest, encode
 from neumann.server.running import watch_callbacks
-from tests.node.nodes import config_of, one_node, put, until
+from tests.support.nodes import config_of, one_node, put, until
 
 
 async def test_an_error_that_nobody_handled_ends_the_node(

@@ -19,10 +19,10 @@ from neumann import Check, Delete, Put
 from neumann.config import Config
 from neumann.errors import BadInput, Compacted, ConditionFailed
 from neumann.format import command
-from tests.node.nodes import config_of, one_node, until
-from tests.ports import free_ports
 from tests.server.conftest import Web, serving
-from tests.tools import require
+from tests.support.nodes import config_of, one_node, until
+from tests.support.ports import free_ports
+from tests.support.programs import require
 
 
 async def take(changes, count: int) -> list[neumann.Change]:

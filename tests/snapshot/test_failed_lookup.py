@@ -5,8 +5,8 @@ import errno
 import pytest
 
 from neumann.snapshot.publish import latest, list_published
-from tests.recovery.world import Cluster
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
+from tests.support.histories import Cluster
 
 
 class UnreadableLinks(SimDisk):

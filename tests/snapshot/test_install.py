@@ -24,9 +24,9 @@ from neumann.snapshot.publish import list_published, open_published, publish
 from neumann.snapshot.verify import open_view, verify_tables
 from neumann.store.manifests import load_newest
 from neumann.wal import Expected, Log, LogFiles
-from tests.recovery.world import SEGMENT_BYTES, Cluster
-from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.inode import FileNode
+from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.inode import FileNode
+from tests.support.histories import SEGMENT_BYTES, Cluster
 
 JOINER = Paths("/joiner")
 

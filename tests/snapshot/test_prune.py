@@ -7,7 +7,7 @@ import random
 from neumann.format.names import Paths
 from neumann.snapshot.prune import Ages, Policy, choose, prune
 from neumann.snapshot.publish import Published, list_published, publish
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
 from tests.snapshot.test_publish import snapshot
 
 SECOND = 1_000_000_000

@@ -23,7 +23,7 @@ from neumann.snapshot import publish as publishing
 from neumann.snapshot.publish import audit, list_published, newest_complete, open_published, publish
 from neumann.snapshot.verify import open_view, verify_snapshot
 from neumann.store.table_writer import write_table
-from tests.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.disk import SimCrash, SimDisk
 
 DISK = RealDisk()
 

@@ -11,7 +11,7 @@ from neumann.format.table import Version
 from neumann.store.cache import RowCache
 from neumann.store.store import COLD, LsmTree
 from neumann.store.table_writer import write_table
-from tests.store.rows import Rows, in_order, manifest_of
+from tests.support.rows import Rows, in_order, manifest_of
 
 DISK = RealDisk()
 ROW, OTHER = "t\0a", "t\0b"

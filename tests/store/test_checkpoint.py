@@ -30,11 +30,11 @@ from neumann.machine.state import MachineState, apply_special
 from neumann.store.checkpoint import Checkpointer
 from neumann.store.manifests import load_newest
 from neumann.store.store import LsmTree
-from tests.sim.disk import SimCrash, SimDisk
-from tests.sim.interfaces import Pace, SimIoThread, SimJobs
-from tests.sim.loop import Process, ProcessDied, SimLoop
+from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.interfaces import Pace, SimIoThread, SimJobs
+from tests.campaigns.sim.loop import Process, ProcessDied, SimLoop
 from tests.store.log import Log, some_command
-from tests.store.rows import HISTORY, Rows, live, manifest_of
+from tests.support.rows import HISTORY, Rows, live, manifest_of
 
 STORE, LOG = "/data/store", "/data/log"
 KEYS = 60

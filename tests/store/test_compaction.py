@@ -22,7 +22,7 @@ from neumann.store.compaction import (
     install,
     next_manifest,
 )
-from tests.store.rows import manifest_of
+from tests.support.rows import manifest_of
 
 SMALL, MIDDLE, LARGE = 1000, TIER_BYTES_MIN * 2, TIER_BYTES_MIN * FAN * 2
 

@@ -14,7 +14,7 @@ from neumann.store import compaction, jobs, view
 from neumann.store.store import LsmTree
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_table
-from tests.store.rows import in_order, live, manifest_of
+from tests.support.rows import in_order, live, manifest_of
 
 DISK = RealDisk()
 

@@ -21,9 +21,9 @@ from neumann.format.special import Noop
 from neumann.store.jobs import FLUSH, MERGE
 from neumann.store.table_reader import Table
 from neumann.store.table_writer import write_table
-from tests.procedures.process import own_children
 from tests.store.log import Log
-from tests.store.rows import HISTORY, Rows, in_order, live, pairs, some_rows
+from tests.support.process import own_children
+from tests.support.rows import HISTORY, Rows, in_order, live, pairs, some_rows
 
 DISK = RealDisk()
 

@@ -13,7 +13,7 @@ from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.store.manifests import kept_manifests, load_newest, remove_old, write_manifest
 from neumann.store.table_writer import write_table
-from tests.store.rows import in_order, manifest_of, some_rows
+from tests.support.rows import in_order, manifest_of, some_rows
 
 DISK = RealDisk()
 

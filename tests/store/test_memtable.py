@@ -13,7 +13,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.machine.apply import Rows, apply_data
 from neumann.machine.state import MachineState
 from neumann.store.memtable import FrozenMemtable, Memtable
-from tests.store.rows import manifest_of
+from tests.support.rows import manifest_of
 
 
 def some_frame(rng: random.Random, state: MachineState) -> Frame:

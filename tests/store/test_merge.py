@@ -11,7 +11,7 @@ import pytest
 from neumann.format.table import Columns
 from neumann.store.memtable import sorted_columns
 from neumann.store.merge import merge
-from tests.store.rows import Rows, in_order, live, pairs, some_rows
+from tests.support.rows import Rows, in_order, live, pairs, some_rows
 
 
 def cut(rng: random.Random, rows: Rows, reverse: bool) -> Iterator[Columns]:

@@ -25,7 +25,7 @@ from neumann.store.compaction import FAN
 from neumann.store.manifests import load_newest
 from neumann.store.store import LsmTree
 from tests.store.log import Log, some_command
-from tests.store.rows import HISTORY, manifest_of
+from tests.support.rows import HISTORY, manifest_of
 
 MARKERS = FAN + 3
 

@@ -16,7 +16,7 @@ from neumann.store.memtable import FrozenMemtable
 from neumann.store.store import COLD, LsmTree
 from neumann.store.table_writer import write_table
 from neumann.store.view import View
-from tests.store.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
+from tests.support.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
 
 DISK = RealDisk()
 

@@ -21,7 +21,7 @@ from neumann.format.node_files import SyncMark
 from neumann.format.special import Marker
 from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, Synced, TwoSlotFile, WriteBatch
 from neumann.wal.recover import refuse
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
 
 CLUSTER = b"c" * 16
 TIMELINE = Timeline(1, 0xABCDEF)

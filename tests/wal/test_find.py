@@ -11,7 +11,7 @@ from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.wal import Synced
 from neumann.wal.front import read_front
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import TIMELINE, Bench, overwrite, paths, refused, three_segments
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from neumann.errors import Corrupt
 from neumann.wal.verify import verify_segment
-from tests.sim.disk import SimDisk
+from tests.campaigns.sim.disk import SimDisk
 from tests.wal.bench import Bench
 
 

@@ -14,7 +14,6 @@ from dataclasses import asdict
 from pathlib import Path
 
 from neumann.errors import NeumannError
-from tests.procedures.cluster import CommandFailed
 from tests.procedures.drill import (
     archive,
     cold,
@@ -28,7 +27,8 @@ from tests.procedures.drill import (
     snapshot,
 )
 from tests.procedures.drill.stage import Row, Stage, Wrong
-from tests.procedures.process import StartFailed
+from tests.support.cluster import CommandFailed
+from tests.support.process import StartFailed
 
 PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "snapshot": snapshot.run,

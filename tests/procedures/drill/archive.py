@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.procedures.cluster import BIN, copy, must
-from tests.procedures.cluster import run as run_command
 from tests.procedures.drill.stage import ARCHIVE_TIMEOUT_S, Row, Stage, Wrong
+from tests.support.cluster import BIN, copy, must
+from tests.support.cluster import run as run_command
 
 _COPY_ATTEMPTS = 20
 

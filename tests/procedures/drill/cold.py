@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import time
 
-from tests.procedures.cluster import must
 from tests.procedures.drill.stage import Backup, Row, Stage, Wrong
+from tests.support.cluster import must
 
 _WHILE_PAUSED_S = 0.5
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from tests.procedures.cluster import Cluster, must
 from tests.procedures.drill import cold
 from tests.procedures.drill.stage import Row, Stage
+from tests.support.cluster import Cluster, must
 
 _WRITES_SINCE_S = 0.5
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from tests.procedures.cluster import copy, must
 from tests.procedures.drill import cold
 from tests.procedures.drill.stage import Row, Stage
+from tests.support.cluster import copy, must
 
 _WRITES_SINCE_S = 0.5
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime
 
-from tests.procedures.cluster import must
 from tests.procedures.drill import snapshot
 from tests.procedures.drill.stage import Row, Stage
+from tests.support.cluster import must
 
 _APART_S = 0.05
 

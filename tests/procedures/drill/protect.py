@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import time
 
-from tests.procedures.cluster import Member
 from tests.procedures.drill.stage import Row, Stage
+from tests.support.cluster import Member
 
 _WRITES_S = 1.0
 BACKUP_TIMEOUT_S = 300.0  # it takes only idle time

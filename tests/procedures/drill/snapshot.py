@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from tests.procedures.cluster import copy, must
 from tests.procedures.drill.stage import Backup, Row, Stage, Wrong
+from tests.support.cluster import copy, must
 
 _WRITES_BEFORE_S = 0.5
 

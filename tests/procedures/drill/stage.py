@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from neumann.cli import output
-from tests.procedures.cluster import BIN, Cluster, Member, Sections, must
 from tests.procedures.drill.cities import cities
 from tests.procedures.drill.record import Record, Rows, State, Write
 from tests.procedures.drill.traffic import Traffic
+from tests.support.cluster import BIN, Cluster, Member, Sections, must
 
 ARCHIVE_TIMEOUT_S = 2
 _DIFFERENCES_SHOWN = 3

@@ -1,0 +1,62 @@
+"""What backup-create refuses to write to, with real nodes."""
+
+from __future__ import annotations
+
+import shutil
+
+from neumann.errors import RefusedByState, WrongHistory
+from tests.backup.months import files_in
+from tests.support.cli import Server, run_admin
+from tests.support.cluster import Cluster
+
+
+def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, monkeypatch):
+    server, repo = Server(tmp_path / "node"), tmp_path / "repo"
+
+    def admin(*words):
+        return run_admin(words, {"NEUMANN_ADMIN": server.url}, monkeypatch)
+
+    def run(rows, *flags):
+        server.start(*flags)
+        for row in range(rows):
+            assert admin("put", "t", f"{rows}-{row}", "1").code == 0
+
+    try:
+        run(1, "--bootstrap")
+        assert server.stop() == 0
+        shutil.copytree(server.data_dir, tmp_path / "copy", symlinks=True)
+        run(2)
+        assert admin("archive-flush").code == server.stop() == 0
+        shutil.copytree(server.archive, repo / "wal")
+        shutil.rmtree(server.data_dir)
+        (tmp_path / "copy").rename(server.data_dir)
+        run(20)
+        before = files_in(repo)
+        assert admin("backup-create", "--repo", repo).code == WrongHistory.exit_code
+        assert files_in(repo) == before
+    finally:
+        if server.is_running:
+            server.stop()
+
+
+def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monkeypatch):
+    repo = tmp_path / "repo"
+    repo.mkdir()
+    sections = {"backup": {"protect": str(repo), "backup_every": 0}}
+    with Cluster(tmp_path / "cluster", ids=["n1"], sections=sections) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+
+        def admin(*words):  # as on another machine, without the node's configuration
+            return run_admin((*words, "--format", "json"), {"NEUMANN_ADMIN": node.admin_url}, monkeypatch)
+
+        cluster.wait_for(lambda status: status["archive"]["on"], "archiving")
+        node.must_request("PUT", "/kv/t/k", 1)
+        assert admin("backup-create", "--repo", repo).code == 0
+        repo.rename(tmp_path / "unmounted")
+        repo.mkdir()
+        refused = admin("backup-create", "--repo", repo)
+        assert refused.code == RefusedByState.exit_code and not (repo / "snapshots").exists()
+        assert f"backup-create --init --repo {repo}" in refused.err
+        assert admin("backup-create", "--init", "--repo", repo).code == 0
+        assert admin("drill", "--repo", repo).code == 0

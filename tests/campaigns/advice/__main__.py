@@ -1,0 +1,59 @@
+"""scripts/campaign advice: see tests/campaigns/advice/__init__.py.
+
+scripts/campaign advice --dead-ends 3000 --seed 1    # simulated
+scripts/campaign advice --real 40                    # real servers on loopback
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+
+from tests.campaigns.advice.real import RealDeadEnd
+from tests.campaigns.advice.simulated import DeadEnd, Outcome
+
+SERVE_SHARE_MIN = 0.95
+
+
+def _run(seed: int, *, is_real: bool) -> Outcome:
+    if not is_real:
+        return DeadEnd(seed).run()
+    with tempfile.TemporaryDirectory(prefix="neumann-advice-") as root:
+        return RealDeadEnd(seed, Path(root)).run()
+
+
+def main() -> int:
+    """Run dead ends; Ctrl-C ends it earlier. Exits 1 if rows went without notice, a remedy was refused, or
+    too few ended well."""
+    parser = argparse.ArgumentParser(prog="scripts/campaign advice", description="Follow the advice.")
+    parser.add_argument("--dead-ends", type=int, default=200, metavar="N", help="simulated ones")
+    parser.add_argument("--real", type=int, default=0, metavar="N", help="real ones in their place")
+    parser.add_argument("--seed", type=int, default=1, metavar="S", help="the first one")
+    parser.add_argument("--story", action="store_true", help="print all that was said and typed")
+    arguments = parser.parse_args()
+    counts: Counter[str] = Counter()
+    began_s = time.monotonic()
+    for seed in range(arguments.seed, arguments.seed + (arguments.real or arguments.dead_ends)):
+        try:
+            outcome = _run(seed, is_real=bool(arguments.real))
+        except KeyboardInterrupt:
+            break
+        counts["dead ends"] += 1
+        counts["serve"] += outcome.serves
+        counts["remedies refused"] += len(outcome.refused)
+        counts["rows lost without notice"] += outcome.missing
+        counts["rows given up"] += outcome.given_up
+        if arguments.story or not outcome.serves or outcome.missing or outcome.refused:
+            sys.stdout.write(f"--- seed {seed}: {outcome._replace(story='')}\n{outcome.story}\n")
+    told = ", ".join(f"{count} {what}" for what, count in counts.items())
+    sys.stdout.write(f"{told}, in {time.monotonic() - began_s:.0f} s\n")
+    is_wrong = counts["rows lost without notice"] or counts["remedies refused"]
+    return int(bool(is_wrong) or counts["serve"] < SERVE_SHARE_MIN * counts["dead ends"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Destroys all disks of a protected cluster of real processes, and measures the loss."""

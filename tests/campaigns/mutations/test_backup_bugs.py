@@ -1,0 +1,37 @@
+"""Plants each bug of backup_table.py in a copy of the source, so that child processes have it too."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.mutations.backup_table import BUGS
+
+ROOT = Path(__file__).resolve().parents[3]
+TESTS_FAILED = 1
+
+
+def test_each_patch_still_applies_and_names_a_test():
+    for bug in BUGS:
+        file, _, name = bug.test.partition("::")
+        assert f"def {name.partition('[')[0]}(" in (ROOT / "tests" / file).read_text(), bug.name
+    assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+def test_a_planted_bug_is_found(bug, tmp_path):
+    for name in ("neumann", "tests"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    path = tmp_path / "neumann" / bug.file
+    path.write_text(path.read_text().replace(bug.old, bug.new))
+    command = [sys.executable, "-m", "pytest", "-q", "-x", f"tests/{bug.test}"]
+    environ = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+    assert ended.returncode == TESTS_FAILED and f"FAILED tests/{bug.test}" in ended.stdout, ended.stdout

@@ -1,0 +1,1 @@
+"""Restores of random histories to random targets."""

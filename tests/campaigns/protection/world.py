@@ -1,0 +1,244 @@
+"""Machines with `protect`, their repository, a client, and the model of what was acknowledged."""
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+from neumann.archive.targets import LATEST
+from neumann.backends.router import Backends
+from neumann.backup.repository import RepositoryFiles
+from neumann.config import (
+    BackupConfig,
+    Config,
+    NodeConfig,
+    RaftConfig,
+    SecurityConfig,
+    SnapshotConfig,
+    StoreConfig,
+    WalConfig,
+)
+from neumann.errors import NeumannError
+from neumann.format import command
+from neumann.format.names import Paths
+from neumann.protection import Protection, jobs
+from neumann.restore.execute import carry_out
+from neumann.restore.plan import Request, plan_restore
+from neumann.runtime import file_env
+from neumann.store.manifests import load_newest
+from neumann.store.table_reader import Table
+from tests.campaigns.sim.disk import SimDisk
+from tests.campaigns.sim.interfaces import SimClock, SimEntropy, SimIoThread
+from tests.campaigns.sim.loop import ProcessDied
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.net import Network
+from tests.campaigns.sim.trace import Trace
+from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend, Storage
+
+DAY_S = 86_400
+HANG_S = 25.0
+TABLE = "t"
+
+
+class Unversioned(MemoryBackend):
+    """A listing does not show that a file has changed, as with bits that rot on a disk."""
+
+    def _entry(self, full):
+        return super()._entry(full)._replace(version="")
+
+
+class Link:
+    """The way to the repository, as the pace of the threads that use it. During a blackout, calls hang."""
+
+    def __init__(self, latency_s):
+        self.latency_s = latency_s
+        self.is_black = False
+
+    def lane_s(self, random):
+        return HANG_S if self.is_black else random.uniform(0.001, self.latency_s)
+
+
+class Workers:
+    """Jobs whose protection steps get the simulated Env in place of the real one."""
+
+    def __init__(self, others, make_env, random):
+        self._others, self._make_env, self._random = others, make_env, random
+        self.close = others.close
+
+    async def run(self, function, params, *, is_idle=False):
+        if not function.startswith(jobs.__name__):
+            return await self._others.run(function, params, is_idle=is_idle)
+        await asyncio.sleep(self._random.uniform(0.05, 1.5))
+        result = jobs.perform(self._make_env(), params)
+        await asyncio.sleep(self._random.uniform(0.0, 0.3))
+        return result
+
+
+class Host(Machine):
+    """A machine whose node runs `Protection`."""
+
+    def __init__(self, world, network, config):
+        super().__init__(world.loop, network, Random(world.random.getrandbits(64)), config, SimDisk())
+        self.world = world
+        self.clock = world.clock
+
+    def env(self, process):
+        plain, world, random = super().env(process), self.world, Random(self._random.getrandbits(64))
+        return replace(
+            plain,
+            backends=world.backends(self.disk),
+            jobs=Workers(plain.jobs, lambda: world.file_env(self.disk), random),
+            io_thread=lambda name: (
+                SimIoThread(process, world.link, random) if name == "protect" else plain.io_thread(name)
+            ),
+        )
+
+    async def boot(self):
+        process = self.power_on()
+        try:
+            node = await self.start()
+        except ProcessDied:
+            return
+        process.run(Protection(node).start)
+
+
+class World:
+    """One cluster. `acknowledged` has (virtual time, index) of the writes on the current timeline."""
+
+    def __init__(self, loop, seed, key_file=""):
+        self.loop, self.random, self.trace = loop, Random(seed), Trace()
+        self.counts = Counter()
+        random = self.random
+        self.key_file = key_file
+        self.capabilities = random.choice((OBJECT_STORE, FILE_SYSTEM))
+        self.backend_type = random.choice((MemoryBackend, Unversioned))
+        self.storages = {}
+        self.location = self.new_repository()
+        self.link = Link(random.choice((0.005, 0.15)))
+        self.network = Network(loop, Random(random.getrandbits(64)), Trace())
+        self.backup = BackupConfig(
+            protect=self.location,
+            backup_every=random.choice((0, 15.0, DAY_S, DAY_S, 7 * DAY_S)),
+            backup_log_bytes=random.choice((0, 6000)),
+            upload_interval=random.choice((0.0, 0.0, 0.0, 3.0)),
+            encryption_key_file=key_file,
+        )
+        peers = {f"n{n}": f"n{n}:7878" for n in range(1, random.choice((1, 3)) + 1)}
+        self.clock = SimClock(loop)
+        self.hosts = [Host(self, self.network, self.config(name, peers)) for name in peers]
+        self.rows = {}
+        """Key -> [index of its put, index of its delete]. None is an unknown outcome, infinity never."""
+        self.acknowledged = []
+        self._serial = 0
+
+    @property
+    def storage(self):
+        return self.storages[self.location]
+
+    def new_repository(self):
+        location = f"s3://memory/repo{len(self.storages)}"
+        self.storages[location] = Storage(random=Random(self.random.getrandbits(64)))
+        return location
+
+    def config(self, name, peers):
+        random = self.random
+        return Config(
+            node=NodeConfig(name, "/data", f"{name}:7878", admin_listen=f"{name}:9090", peers=peers),
+            raft=RaftConfig(heartbeat_ms=200, election_timeout_ms=800),
+            wal=WalConfig(
+                segment_bytes_max=16 * 1024,
+                retain_entries=random.choice((0, 1000)),
+                archive_timeout=random.choice((2.0, 10.0, 60.0)),
+            ),
+            snapshot=SnapshotConfig(interval_entries=random.choice((30, 300)), publish_interval_s=5.0),
+            store=StoreConfig(block_bytes=1024, disk_free_bytes_min=0, scrub_bytes_per_s=0),
+            security=SecurityConfig(insecure=True),
+            backup=self.backup,
+        )
+
+    def note(self, kind, *fields):
+        self.counts[kind] += 1
+        self.trace.note(self.loop.time(), kind, *fields)
+
+    def backends(self, disk, storages=None):
+        """With a view of each repository, also of the one that an operator may set up later."""
+        backends = Backends(disk, self.random.randbytes(8))
+        for location, storage in (storages or self.storages).items():
+            backends.mount(self.backend_type(location, storage, self.capabilities))
+        return backends
+
+    def file_env(self, disk, storages=None):
+        entropy = SimEntropy(Random(self.random.getrandbits(64)))
+        backends = self.backends(disk, storages)
+        return replace(file_env(), clock=self.clock, entropy=entropy, disk=disk, backends=backends)
+
+    def direct(self, disk=None, *, is_copy=False):
+        """(Env, repository) of an operator, whose requests do not fail. `is_copy`: changes have no effect."""
+        objects = self.storage.objects
+        storage = Storage(dict(objects) if is_copy else objects, unreadable=set(self.storage.unreadable))
+        env = self.file_env(disk or SimDisk(), {self.location: storage})
+        return env, RepositoryFiles(env.backends, self.location, self.random.randbytes(8), self.key_file)
+
+    def leader(self):
+        leading = [h for h in self.hosts if h.node and h.node.replica and h.node.replica.leads]
+        return max(leading, key=lambda host: host.node.replica.raft.term, default=None)
+
+    def restore(self, disk, config):
+        """Restore `latest` from the repository alone. Returns (timeline, index, keys)."""
+        env, _ = self.direct(disk, is_copy=True)
+        own = config.node
+        request = Request(
+            LATEST, own.data_dir, own.id, own.advertise, repo=self.location, segment_bytes=16384
+        )
+        plan = plan_restore(env, request)
+        carry_out(env, plan)
+        store, live = Paths(own.data_dir).store, {}
+        for ref in load_newest(disk, store).tables:
+            for run in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():
+                live = dict(zip(run.keys, run.values, strict=True)) | live
+        prefix = command.row_key(TABLE, "0")[:-1]
+        rows = {key[len(prefix) :]: value for key, value in live.items() if key.startswith(prefix) and value}
+        assert all(value == command.pack_value(key) for key, value in rows.items())
+        return str(plan.path.cut.history.timeline), plan.path.cut.index, set(rows)
+
+    def wrong_rows(self, index, keys):
+        """The keys that the state at this index must have and lacks, or has and must not."""
+        wrong = keys - self.rows.keys()
+        for key, (put, deleted) in self.rows.items():
+            is_deleted = deleted is not None and deleted <= index
+            must_have = put is not None and put <= index and deleted is not None and not is_deleted
+            must_lack = is_deleted or (put is not None and put > index)
+            if (must_have and key not in keys) or (must_lack and key in keys):
+                wrong.add(key)
+        return wrong
+
+    def rebase(self, keys):
+        """A new timeline starts with these rows."""
+        self.rows, self.acknowledged = {key: [0, float("inf")] for key in sorted(keys)}, []
+
+    async def write(self, host=None):
+        """Put a new row or delete an old one. On a `host` outside the cluster, the model ignores it."""
+        self._serial += 1
+        rows, acknowledged = ({}, []) if host else (self.rows, self.acknowledged)
+        host = host or self.leader()
+        if host is None or host.node is None:
+            return
+        live = [key for key, (put, deleted) in rows.items() if put is not None and deleted == float("inf")]
+        if live and self.random.random() < 0.3:
+            key, slot = self.random.choice(live), 1
+            rows[key][1], raw = None, command.encode_delete(TABLE, key)
+        else:
+            key, slot = str(self._serial), 0
+            rows[key], raw = [None, float("inf")], command.encode_put(TABLE, key, command.pack_value(key))
+        try:
+            rows[key][slot], _ = await host.process.call(host.node.write(raw, 2.0))
+        except (NeumannError, ProcessDied):
+            return
+        acknowledged.append((self.loop.time(), rows[key][slot]))
+        self.counts["acknowledged"] += 1
+
+    async def client(self):
+        """Write in bursts, with idle times in between."""
+        while True:
+            await self.write()
+            await asyncio.sleep(self.random.uniform(2, 8) if self.random.random() < 0.03 else 0.2)

@@ -1,0 +1,249 @@
+"""scripts/campaign sim: runs many seeds, one after the other or several at once, and adds them up.
+
+The report of a seed, and the totals, depend only on the seeds, not on the machine or the number of jobs.
+Times are printed separately. A failing seed prints the line that repeats it, and the exit code is 1.
+
+Seeds are reported in order. After SIGTERM, or at the end of --minutes, no further seed begins. Those that run
+are finished, and the totals cover all seeds up to the last reported one. The file of totals is whole at every
+moment, and at most WRITE_EVERY seeds old.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import itertools
+import json
+import multiprocessing
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from multiprocessing import connection
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from tests.campaigns.sim import scenario
+from tests.campaigns.sim.faults import KINDS
+from tests.campaigns.sim.scenario import Report
+
+WRITE_EVERY = 20
+
+
+class Outcome(NamedTuple):
+    """The result of one seed. `failure` is "" if it passed. `cpu_s` is the CPU time that it took."""
+
+    seed: int
+    report: Report | None
+    failure: str
+    cpu_s: float
+
+
+def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> Outcome:
+    """Run one seed; any process may do it."""
+    began_s = time.process_time()
+    report, failure = None, ""
+    try:
+        report = scenario.run(seed, kinds, keep_trace=keep_trace)
+    except Exception as error:
+        said = f"FAILED seed {seed}: {type(error).__name__}: {error}"
+        failure = "\n".join([said, *getattr(error, "__notes__", ())])
+    return Outcome(seed, report, failure, time.process_time() - began_s)
+
+
+class Summary:
+    """The totals of all seeds."""
+
+    def __init__(self) -> None:
+        self._began_s = time.monotonic()
+        self.passed: list[int] = []
+        self.failed: list[int] = []
+        self.steps = 0
+        self.operations = 0
+        self.virtual_s = 0.0
+        self.cpu_s = 0.0
+        self._passed_cpu_s = 0.0
+        self.counts: Counter[str] = Counter()
+        self.kinds: Counter[str] = Counter()
+
+    def add(self, outcome: Outcome) -> None:
+        """Add one more seed."""
+        self.cpu_s += outcome.cpu_s
+        report = outcome.report
+        if report is None:
+            self.failed.append(outcome.seed)
+            return
+        self.passed.append(outcome.seed)
+        self._passed_cpu_s += outcome.cpu_s
+        self.steps += report.steps
+        self.operations += report.operations
+        self.virtual_s += report.virtual_s
+        self.counts.update(report.counts)
+        self.kinds.update(report.kinds)
+
+    @property
+    def never(self) -> list[str]:
+        """What the reports count, and no seed had."""
+        return [name for name in self.counts if not self.counts[name]]
+
+    def facts(self) -> dict[str, object]:
+        """The totals for JSON. Only `measured` depends on the machine."""
+        return {
+            "seeds": len(self.passed) + len(self.failed),
+            "first_seed": min([*self.passed, *self.failed], default=None),
+            "last_seed": max([*self.passed, *self.failed], default=None),
+            "failed": sorted(self.failed),
+            "operations": self.operations,
+            "events": self.steps,
+            "virtual_s": round(self.virtual_s, 3),
+            "counts": dict(sorted(self.counts.items())),
+            "seeds_by_kind": dict(sorted(self.kinds.items())),
+            "never_happened": self.never,
+            "measured": {
+                "cpu_s": round(self.cpu_s, 1),
+                "wall_s": round(time.monotonic() - self._began_s, 1),
+                "events_a_cpu_second": round(self.rate),
+            },
+        }
+
+    @property
+    def rate(self) -> float:
+        """Simulated events per CPU second, over the seeds that passed."""
+        return self.steps / max(self._passed_cpu_s, 0.001)
+
+    def __str__(self) -> str:
+        told = ", ".join(f"{count:,} {name}" for name, count in sorted(self.counts.items()) if count)
+        never = f"\nnever happened: {', '.join(self.never)}" if self.never else ""
+        return (
+            f"{len(self.passed)} seeds passed, {len(self.failed)} failed; {self.operations:,} operations in"
+            f" {self.virtual_s:,.0f} virtual s, {self.steps:,} events; {told}{never}\n"
+            f"{self.rate:,.0f} events a CPU second"
+        )
+
+
+Work = Callable[[int], Outcome]
+
+
+def _outcomes(seeds: Iterable[int], work: Work, jobs: int) -> Iterator[Outcome]:
+    """The results in the order of the seeds. Takes no more seeds than there are processes."""
+    if jobs == 1:
+        yield from map(work, seeds)
+        return
+    todo, running = iter(seeds), dict[connection.Connection, int]()
+    ended: dict[int, Outcome] = {}
+    order: list[int] = []
+    while True:
+        for seed in itertools.islice(todo, jobs - len(running)):
+            running[_begin(work, seed)] = seed
+            order.append(seed)
+        if not running:
+            return
+        for answer in connection.wait(running):
+            assert isinstance(answer, connection.Connection)
+            seed = running.pop(answer)
+            ended[seed] = _end(answer, seed)
+        while order and order[0] in ended:
+            yield ended.pop(order.pop(0))
+
+
+def _begin(work: Work, seed: int) -> connection.Connection:
+    """Each seed gets its own process, which takes its memory along, and whose end touches no other seed."""
+    # Fork starts at once, and nothing runs in this process that a fork could cut in half.
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe(duplex=False)
+    context.Process(target=_work, args=(work, seed, theirs), daemon=True).start()
+    theirs.close()
+    return ours
+
+
+def _work(work: Work, seed: int, answer: connection.Connection) -> None:
+    """Runs in the seed's process. SIGTERM lets the seed finish; Ctrl-C ends everything."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    gc.disable()  # saves a tenth of the time: the memory goes with the process anyway
+    answer.send(work(seed))
+
+
+def _end(answer: connection.Connection, seed: int) -> Outcome:
+    with answer:
+        try:
+            outcome = answer.recv()
+        except EOFError:
+            said = f"FAILED seed {seed}: its process ended without a word"
+            return Outcome(seed, None, f"{said}\nrepeat it with: scripts/campaign sim --seeds {seed}", 0.0)
+    assert isinstance(outcome, Outcome)
+    return outcome
+
+
+class Stop:
+    """Decides when no further seed begins. A context manager: at its end SIGTERM works as before."""
+
+    def __init__(self, minutes: float | None) -> None:
+        self._deadline_s = time.monotonic() + minutes * 60 if minutes else float("inf")
+        self._was_told = False
+
+    def has_come(self) -> bool:
+        """Whether the time is over, or SIGTERM has come."""
+        return self._was_told or time.monotonic() >= self._deadline_s
+
+    def _tell(self, *_: object) -> None:
+        self._was_told = True
+
+    def __enter__(self) -> Self:
+        self._before = signal.signal(signal.SIGTERM, self._tell)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        signal.signal(signal.SIGTERM, self._before)
+
+
+def _arguments(words: list[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="scripts/campaign sim", description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--seeds", default="0..99", help="FROM..TO, or one number (default 0..99)")
+    parser.add_argument("--minutes", type=float, help="stop after that long; with FROM alone, go on so long")
+    parser.add_argument("--jobs", type=int, default=1, help="processes (default 1)")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the totals there")
+    parser.add_argument(
+        "--kinds", default="", help=f"these fault kinds, by comma, instead of drawn ones: {', '.join(KINDS)}"
+    )
+    parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
+    parser.add_argument("--quiet", action="store_true", help="print failing seeds and the totals only")
+    arguments = parser.parse_args(words)
+    arguments.kinds = tuple(filter(None, arguments.kinds.split(",")))
+    if unknown := sorted(set(arguments.kinds) - set(KINDS)):
+        parser.error(f"no such kind of fault: {', '.join(unknown)}")
+    return arguments
+
+
+def main(words: list[str] | None = None) -> int:
+    """scripts/campaign sim."""
+    arguments = _arguments(words)
+    first, _, last = arguments.seeds.partition("..")
+    endless = arguments.minutes and not last
+    seeds = itertools.count(int(first)) if endless else range(int(first), int(last or first) + 1)
+    summary = Summary()
+    work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace)
+    with Stop(arguments.minutes) as stop:
+        begun = itertools.takewhile(lambda _: not stop.has_come(), seeds)
+        for count, outcome in enumerate(_outcomes(begun, work, arguments.jobs), 1):
+            summary.add(outcome)
+            if outcome.failure or not arguments.quiet:
+                print(outcome.failure or outcome.report, flush=True)
+            if arguments.json and count % WRITE_EVERY == 0:
+                _write(arguments.json, summary)
+    if arguments.json:
+        _write(arguments.json, summary)
+    print(summary)
+    return min(len(summary.failed), 1)
+
+
+def _write(path: Path, summary: Summary) -> None:
+    """Write the totals whole or not at all, whenever this process may end."""
+    building = path.with_name(f"{path.name}.tmp")
+    building.write_text(json.dumps(summary.facts(), indent=2) + "\n")
+    building.replace(path)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,81 @@
+"""Rows that expire: the leader deletes none before its time is over, and locks pass to higher numbers only.
+
+A record says how many seconds a row has. They are counted in true time, from when any node first committed
+the record to when any node first committed the delete.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+
+from neumann.format.command import BATCH, DELETE, EXPIRY_TABLE, PUT
+from neumann.format.frame import Kind
+from tests.campaigns.sim.checkers.committed import Committed
+from tests.campaigns.sim.checkers.violation import require
+from tests.campaigns.sim.model import APPLIED
+
+GUARDED = "guarded"
+"""Only the holder of a lock writes to this table: lists that begin with the lock's number."""
+_NAME = EXPIRY_TABLE.encode()
+_ROUNDING_S = 1e-6
+
+
+def operations_of(command: bytes) -> Any:
+    """The operations of a batch that touches the records; otherwise nothing."""
+    if _NAME not in command:
+        return ()
+    op, *_, value = msgpack.unpackb(command, use_list=False)
+    return value if op == BATCH else ()
+
+
+def is_of_the_leader(command: bytes) -> bool:
+    """Whether a leader wrote this to let a row expire. Only its batches start with the delete of a record."""
+    return any(op == DELETE and table == EXPIRY_TABLE for op, table, *_ in operations_of(command)[:1])
+
+
+class Expiry:
+    """Looks at each committed frame once. `deletes` counts the rows that expired."""
+
+    def __init__(self, committed: Committed) -> None:
+        self.deletes = 0
+        self._committed = committed
+        self._frames_seen = 0
+        self._written_s: dict[int, float] = {}
+
+    def restored(self, committed: Committed) -> None:
+        """The cluster continues with this log."""
+        self._committed, self._frames_seen = committed, 0
+
+    def look(self, now_s: float) -> None:
+        """Check the frames that were committed since the last look."""
+        frames, model = self._committed.frames, self._committed.model
+        for frame in frames[self._frames_seen :]:
+            if frame.header.kind is Kind.DATA and _NAME in frame.body:
+                for index in range(frame.header.first_index, frame.header.last_index + 1):
+                    if model.outcomes[index] == APPLIED:
+                        self._applied(index, operations_of(model.commands[index]), now_s)
+        self._frames_seen = len(frames)
+
+    def _applied(self, index: int, operations: Any, now_s: float) -> None:
+        for position, (op, table, key, condition, _) in enumerate(operations):
+            if table == EXPIRY_TABLE and op == PUT:
+                self._written_s[index] = now_s
+            elif table == EXPIRY_TABLE and position == 0 and len(operations) > 1:
+                record = self._committed.model.value_at((table, key), condition[1])
+                assert record is not None
+                row = msgpack.unpackb(record)
+                lived_s = now_s - self._written_s[condition[1]]
+                require(
+                    lived_s >= row["seconds"] - _ROUNDING_S,
+                    f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",
+                )
+                self.deletes += 1
+
+    def finish(self) -> None:
+        """After a newer holder has written, no older one has."""
+        for (table, key), versions in self._committed.model.versions.items():
+            if table == GUARDED:
+                numbers = [msgpack.unpackb(version.value)[0] for version in versions if version.value]
+                require(numbers == sorted(numbers), f"{key} was written by holders in this order: {numbers}")

@@ -1,0 +1,19 @@
+"""A slice of `scripts/campaign advice`: what the nodes say, typed word for word, leads out of a dead end."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.campaigns.advice.simulated import DeadEnd
+
+
+@pytest.mark.parametrize("seed", [*range(5, 13), 20374, 30305, 70484])
+def test_what_the_nodes_say_leads_out(seed: int) -> None:
+    outcome = DeadEnd(seed).run()
+    assert outcome.serves and not outcome.refused and not outcome.missing, outcome.story
+
+
+def test_a_node_that_finds_every_copy_damaged_names_the_restore() -> None:
+    """Bug: it tried to join for ever, and had no remedy."""
+    outcome = DeadEnd(71364).run()
+    assert not outcome.serves and "docs/runbook.md, Restore to a point in time" in outcome.story

@@ -1,0 +1,145 @@
+"""Log time against the true time of the simulated world, while clocks are wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from neumann.errors import NotLeader, OutcomeUnknown
+from neumann.format.command import encode_put, pack_value
+from neumann.format.special import Marker, decode
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.world import World
+
+SECOND_NS = 1_000_000_000
+DAY_NS, HOUR_NS = 86400 * SECOND_NS, 3600 * SECOND_NS
+LIMIT_S = 30.0
+
+
+def run(script: Callable[[World], Coroutine[Any, Any, None]], node_count: int = 3) -> None:
+    """Run a script in a world whose clocks are right at first."""
+    with World("log time", node_count=node_count) as world:
+        for machine in world.machines:
+            machine.clock.set_right()
+        world.loop.run(script(world))
+
+
+async def write(world: World) -> float:
+    """Write a row through the leader; how many seconds its time is ahead of true time."""
+    process, node = world.leading().running
+    await process.call(node.write(encode_put("t", "k", pack_value(1)), timeout_s=LIMIT_S))
+    assert node.replica is not None
+    return (node.replica.state.time_ns - true_ns(world)) / SECOND_NS
+
+
+def true_ns(world: World) -> int:
+    """What a right clock shows."""
+    return world.machines[0].clock.true_ns()
+
+
+def markers(machine: Machine) -> list[tuple[int, Marker]]:
+    """(log time, marker) of the log's markers that say how true their time is."""
+    replica = machine.running[1].replica
+    assert replica is not None
+    frames = replica.wal.read_frames(replica.wal.base.index, replica.applier.applied_index)
+    found = [(frame.header.time_ns, decode(frame)) for frame in frames]
+    return [(time_ns, entry) for time_ns, entry in found if isinstance(entry, Marker) and entry.clocks]
+
+
+@pytest.mark.parametrize("skew_ns", [DAY_NS, -HOUR_NS])
+def test_a_leader_s_wrong_clock_stays_out_of_the_log_while_its_followers_are_silent(skew_ns: int) -> None:
+    """Bug: only clocks heard within an election timeout counted. After a stall of half a second the leader's
+    clock decided alone, and log time was a day ahead for a day. A clock behind was not held at all."""
+
+    async def script(world: World) -> None:
+        leading = await form(world)
+        await write(world)
+        leading.clock.skew_ns = skew_ns
+        timeout_s = leading.config.raft.election_timeout_ms / 1000
+        followers = [machine for machine in world.machines if machine is not leading]
+        for tenths in range(1, 10):
+            for machine in followers:
+                machine.running[0].stall()
+            await asyncio.sleep(timeout_s + tenths * 0.1 * timeout_s)
+            if world.leader() is None:  # it has noticed the silence
+                break
+            one = asyncio.create_task(write(world))
+            await asyncio.sleep(0.01)
+            for machine in followers:
+                machine.running[0].resume()
+            with contextlib.suppress(OutcomeUnknown, NotLeader):
+                await one
+            await world.until(lambda: world.leader() is not None, LIMIT_S, "one leads")
+            assert abs(await write(world)) <= 1.1
+        assert tenths > 1, "none of the stalls was longer than an election timeout"
+
+    run(script)
+
+
+def test_clocks_that_were_all_wrong_are_noticed_when_they_are_set_right() -> None:
+    async def script(world: World) -> None:
+        for machine in world.machines:
+            machine.clock.skew_ns = 2 * HOUR_NS
+        leading = await form(world)
+        assert await write(world) == pytest.approx(7200, abs=2)
+        process, node = leading.running
+        await process.call(node.snapshot(LIMIT_S))
+        time_ns, last = markers(leading)[-1]
+        assert last.time_error_ns(time_ns) < SECOND_NS and last.clocks == 3, "nobody can know"
+        for machine in world.machines:
+            await asyncio.sleep(0.5)
+            machine.clock.set_right()
+        await world.until(lambda: markers(leading)[-1][1].seal, LIMIT_S, "a seal")
+        await world.until(
+            lambda: markers(leading)[-1][1].time_error_ns(time_ns) > HOUR_NS, LIMIT_S, "it is said"
+        )
+        assert abs(markers(leading)[-1][1].clock_ns - true_ns(world)) < SECOND_NS
+
+    run(script)
+
+
+@pytest.mark.parametrize("skew_ns", [DAY_NS, -HOUR_NS])
+def test_one_voter_alone_says_that_its_clock_stepped_and_when_time_is_right_again(skew_ns: int) -> None:
+    async def script(world: World) -> None:
+        [machine] = world.machines
+        await world.start(machine)
+        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        process, node = machine.running
+        await process.call(node.snapshot(LIMIT_S))
+        before = len(markers(machine))
+        machine.clock.skew_ns = skew_ns
+        await world.until(lambda: len(markers(machine)) > before, LIMIT_S, "a marker that nobody asked for")
+        _, marker = markers(machine)[before]
+        assert marker.seal and marker.spread_ns == pytest.approx(abs(skew_ns), abs=SECOND_NS)
+        machine.clock.set_right()
+        if skew_ns < 0:
+            await world.until(lambda: len(markers(machine)) > before + 1, LIMIT_S, "the step back")
+            await world.until(lambda: not markers(machine)[-1][1].spread_ns, LIMIT_S, "it is right again")
+        assert abs(await write(world)) <= 1 or skew_ns > 0
+
+    run(script, node_count=1)
+
+
+@pytest.mark.parametrize("skew_ns", [DAY_NS, -DAY_NS])
+def test_a_pause_counts_elapsed_time_while_the_clock_jumps(skew_ns: int) -> None:
+    """Bug: a pause ended at once when the only node's clock jumped ahead, in the middle of a copy."""
+
+    async def script(world: World) -> None:
+        [machine] = world.machines
+        await world.start(machine)
+        await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
+        process, node = machine.running
+        began_s = world.loop.time()
+        await process.call(node.pause_writes(10.0))
+        machine.clock.skew_ns = skew_ns
+        assert node.replica is not None
+        state = node.replica.state
+        await world.until(lambda: state.pause is None, LIMIT_S, "it ends")
+        assert world.loop.time() - began_s == pytest.approx(10.0, abs=0.5)
+
+    run(script, node_count=1)

@@ -1,0 +1,180 @@
+"""Whole clusters under faults, on fixed seeds and on new ones; and the simulation's own promises.
+
+A failing seed prints the line that repeats it. scripts/campaign sim runs any number of seeds.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.campaigns.sim import campaign, scenario
+from tests.campaigns.sim.faults import KINDS, draw
+from tests.campaigns.sim.scenario import Report
+
+FRESH_SEEDS = 6
+LOST_PAGES_SEED = 21
+"""After a restart, a node trusted pages that a failed fsync had lost, and a committed entry was gone."""
+
+
+def check(report: Report) -> None:
+    print(report)
+    assert report.operations >= scenario.OPERATIONS_MIN and report.counts["faults"] >= scenario.FAULTS_MIN
+    assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
+
+
+@pytest.mark.parametrize("seed", [LOST_PAGES_SEED])
+def test_a_seed_that_failed_once(seed: int) -> None:
+    check(scenario.run(seed))
+
+
+@pytest.mark.parametrize("number", range(FRESH_SEEDS))
+def test_a_fresh_seed(number: int) -> None:
+    seed = 1_000_000 + secrets.randbelow(1_000_000_000)
+    print(f"fresh seed: scripts/campaign sim --seeds {seed}", flush=True)
+    check(scenario.run(seed))
+
+
+def test_damage_is_repaired() -> None:
+    report = scenario.run(1, ("rot",))
+    check(report)
+    assert report.counts["repaired"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_kind_of_fault_alone(kind: str) -> None:
+    """Bug 37: one Raft had twenty-one bugs, each under some fault that nobody had tried."""
+    check(scenario.run(1, (kind,)))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(7200)
+def test_everything_happens_within_some_seeds(tmp_path: Path) -> None:
+    """If a report counts a fault or an event that never comes, nobody tests it."""
+    told = tmp_path / "report.json"
+    assert campaign.main(["--seeds", "1000..1099", "--quiet", "--json", str(told)]) == 0
+    facts = json.loads(told.read_text())
+    assert facts["never_happened"] == []
+    assert sorted(facts["seeds_by_kind"]) == sorted(KINDS)
+
+
+def test_a_follower_that_does_not_know_yet_that_its_leader_is_a_member() -> None:
+    """Bug: it did not ask the leader for a snapshot, because its old configuration did not name that leader.
+    So it made no progress as long as that one led."""
+    scenario.run(1007052)
+
+
+def test_a_seed_mixes_kinds() -> None:
+    drawn = [draw(Random(seed)) for seed in range(200)]
+    counts = Counter(kind for kinds in drawn for kind in kinds)
+    assert {len(kinds) for kinds in drawn} >= {1, 2, 3, len(counts)}
+    assert min(counts.values()) > 20 and counts.keys() == KINDS.keys()
+
+
+def test_a_seed_is_a_run(tmp_path: Path) -> None:
+    """The same seeds give the same reports, byte for byte, even if sets and dicts of strings hash
+    differently, and in any number of processes."""
+
+    def told(hash_seed: str, jobs: int) -> tuple[bytes, dict[str, object]]:
+        path = tmp_path / f"{hash_seed}.json"
+        words = ["--seeds", "7..8", "--kinds", "crash,clock", "--jobs", str(jobs), "--json", str(path)]
+        environment = dict(os.environ, PYTHONHASHSEED=hash_seed)
+        ran = subprocess.run(
+            [sys.executable, "-m", "tests.campaigns.sim.campaign", *words],
+            env=environment,
+            capture_output=True,
+            check=True,
+        )
+        facts = json.loads(path.read_text())
+        del facts["measured"]
+        return ran.stdout.rsplit(b"\n", 2)[0], facts
+
+    assert told("1", 1) == told("2", 2)
+
+
+def test_a_failing_seed_prints_the_line_that_repeats_it(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(scenario, "RECOVERY_LIMIT_S", 0.01)
+    assert campaign.main(["--seeds", "5", "--kinds", "clock,crash", "--quiet"]) == 1
+    assert "repeat it with: scripts/campaign sim --seeds 5 --kinds clock,crash\n" in capsys.readouterr().out
+
+
+def _count(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> campaign.Outcome:
+    """Takes the place of a seed: the number of operations is its number."""
+    report = Report(seed, ("clock",), "", 1, 1.0, seed, {})
+    if seed == 5:
+        os.kill(CAMPAIGN, signal.SIGTERM)
+    return campaign.Outcome(seed, report, "", 0.0)
+
+
+CAMPAIGN = os.getpid()
+
+
+@pytest.mark.parametrize("jobs", ["1", "3"])
+def test_a_campaign_that_is_stopped_tells_exactly_what_was_done(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, jobs: str
+) -> None:
+    """A campaign of hours that was stopped lost its totals, or those of up to a hundred seeds."""
+    monkeypatch.setattr(campaign, "run_one", _count)
+    told = tmp_path / "report.json"
+    before = signal.getsignal(signal.SIGTERM)
+    assert campaign.main(["--seeds", "0..1000000", "--quiet", "--jobs", jobs, "--json", str(told)]) == 0
+    facts = json.loads(told.read_text())
+    last = facts["last_seed"]
+    assert 5 <= last < 5 + 2 * int(jobs) and facts["seeds"] == last + 1
+    assert facts["operations"] == sum(range(last + 1))
+    assert signal.getsignal(signal.SIGTERM) is before and list(tmp_path.iterdir()) == [told]
+
+
+def test_a_seed_whose_process_ends_fails_and_the_others_go_on(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A pool of processes waits for ever for the result of one that the kernel killed."""
+
+    def die(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> campaign.Outcome:
+        if seed == 3:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return campaign.Outcome(seed, Report(seed, ("clock",), "", 1, 1.0, 1, {}), "", 0.0)
+
+    monkeypatch.setattr(campaign, "run_one", die)
+    told = tmp_path / "report.json"
+    assert campaign.main(["--seeds", "0..9", "--quiet", "--jobs", "2", "--json", str(told)]) == 1
+    facts = json.loads(told.read_text())
+    assert facts["failed"] == [3] and facts["seeds"] == 10 and facts["operations"] == 9
+    assert "FAILED seed 3: its process ended without a word" in capsys.readouterr().out
+
+
+def test_events_a_second_are_those_of_seeds_that_passed() -> None:
+    """A seed that was stuck until its time limit made the others look slow."""
+    summary = campaign.Summary()
+    summary.add(campaign.Outcome(1, Report(1, ("clock",), "", 100, 1.0, 1, {}), "", 2.0))
+    summary.add(campaign.Outcome(2, None, "FAILED seed 2", 98.0))
+    assert (summary.rate, summary.cpu_s) == (50.0, 100.0)
+
+
+def test_a_pool_takes_no_more_seeds_than_it_has_processes_for() -> None:
+    """If a campaign ends by the clock, the seeds that a pool had taken in advance ran on for minutes."""
+    taken = []
+
+    def seeds() -> Iterator[int]:
+        for seed in itertools.count():
+            taken.append(seed)
+            yield seed
+
+    outcomes = campaign._outcomes(seeds(), lambda seed: _count(seed + 10, (), False), 3)
+    assert [next(outcomes).seed for _ in range(4)] == [10, 11, 12, 13]
+    assert len(taken) <= 4 + 3

@@ -1,0 +1,187 @@
+"""Locks with real nodes, sockets, threads and forks. test_simulated.py has the races and the leases."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+import time
+from dataclasses import replace
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput, LockLost, LockTimeout
+from neumann.format import command
+from tests.support.cluster import Cluster
+from tests.support.nodes import config_of, one_node
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+        running.start("--bootstrap")
+        running.wait_voters(3)
+        yield running
+
+
+async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path):
+    async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
+        served = []
+
+        async def work(number):
+            async with db.lock("job", ttl=600):
+                served.append(number)
+
+        before = await db.index()
+        await asyncio.gather(*map(work, range(100)))
+        assert served == list(range(100))
+        assert await db.index() - before <= 4 * 100 + 10
+        assert await db.tables() == []
+
+
+async def test_a_lease_that_ends_during_a_blocking_call_is_lost(tmp_path):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(LockLost):
+            async with db.lock("job", ttl=1):
+                time.sleep(1.01)
+
+
+async def test_a_pause_does_not_replace_a_cancellation_and_close_completes_the_release(tmp_path):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as limit, db.lock("job", ttl=600):
+                await db.node.pause_writes(600)
+                limit.reschedule(0)
+                await asyncio.Event().wait()
+        assert await db.get("locks", "job")
+        await db.node.resume_writes(10)
+    async with neumann.open(str(tmp_path)) as db:
+        assert await db.get("locks", "job") is None
+
+
+async def test_a_client_renews_and_releases_while_its_own_writes_are_stuck(tmp_path):
+    async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
+        async with db.lock("job", ttl=3) as held:
+            transport = (await db._here().link()).transport
+            transport.pause_reading()  # no response arrives, so the window of the session stays full
+            writes = asyncio.gather(*(db.put("t", "k", number) for number in range(500)))
+            record = command.EXPIRY_TABLE, command.expiry_key("locks", "job")
+            while (await node.get(*record))[1] == held.number:
+                await asyncio.sleep(0.01)
+        assert await node.get("locks", "job") is None
+        transport.resume_reading()
+        await writes
+
+
+async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
+    async with neumann.open(str(tmp_path)) as db:
+        changes = db.watch("locks")
+        async with db.lock("job"):
+            writes = asyncio.gather(*(db.put("t", "k", bytes(500_000)) for _ in range(20)))
+            await asyncio.sleep(0)
+        _, release = await anext(changes), await anext(changes)
+        assert release.is_delete and release.revision < max(await writes)
+
+
+async def test_a_holder_outlives_a_frozen_leader_that_was_its_only_address(cluster):
+    leader = cluster.leader()
+    async with neumann.connect(leader.address, **cluster.access) as db:
+        try:
+            async with db.lock("frozen", ttl=5):
+                leader.process.send(signal.SIGSTOP)
+                await asyncio.sleep(5.5)
+        finally:
+            leader.process.send(signal.SIGCONT)
+        assert await db.get("locks", "frozen") is None
+
+
+FORKS = """
+import asyncio, os, sys
+import neumann, neumann.sync
+
+def fork():
+    if not (child := os.fork()):
+        sys.exit(0)
+    os.waitpid(child, 0)
+
+async def main():
+    async with neumann.connect(sys.argv[1]) as db, db.lock("async", ttl=600) as held:
+        fork()
+        await db.batch([held.check])
+
+if sys.argv[2] == "async":
+    asyncio.run(main())
+else:
+    with neumann.sync.connect(sys.argv[1]) as db, db.lock("sync", ttl=600) as held:
+        fork()
+        db.batch([held.check])
+"""
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_forked_child_leaves_the_lock_to_its_parent(cluster, kind):
+    subprocess.run([sys.executable, "-c", FORKS, cluster.contact, kind], check=True, timeout=60)
+
+
+def test_the_sync_store_keeps_the_same_rules(tmp_path):
+    with neumann.sync.open(str(tmp_path)) as db:
+        with db.lock("job"), pytest.raises(LockTimeout) as raised, db.lock("job", wait_s=0.1):
+            pytest.fail("two holders")
+        assert isinstance(raised.value, TimeoutError)
+        with pytest.raises(LockLost), db.lock("job"):
+            db.delete("locks", "job")
+        with pytest.raises(ZeroDivisionError), db.lock("job"):
+            db.delete("locks", "job")
+            raise ZeroDivisionError
+
+
+def test_an_interrupted_sync_wait_leaves_the_queue(tmp_path):
+    with neumann.sync.open(str(tmp_path)) as db:
+        tickets = db.watch(command.LOCK_QUEUE_TABLE)
+
+        def interrupt():
+            next(tickets)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+        before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        thread = threading.Thread(target=interrupt)
+        try:
+            with db.lock("job", ttl=600):
+                thread.start()
+                with pytest.raises(KeyboardInterrupt), db.lock("job", ttl=600):
+                    pytest.fail("two holders")
+        finally:
+            thread.join()
+            signal.signal(signal.SIGUSR1, before)
+        with db.lock("job", wait_s=60):
+            assert not list(db.scan(command.LOCK_QUEUE_TABLE))
+
+
+@pytest.mark.parametrize(
+    "given", [{"name": ""}, {"name": None}, {"name": "a\0"}, {"wait_s": -1}, {"wait_s": "1"}]
+)
+async def test_invalid_arguments_write_nothing(tmp_path, given):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(BadInput):
+            async with db.lock(**{"name": "job", **given}):
+                pytest.fail("the block ran")
+        assert await db.tables() == []
+
+
+async def test_waiters_poll_when_the_node_refuses_more_watchers(tmp_path):
+    config = config_of(tmp_path)
+    config = replace(config, limits=replace(config.limits, watchers_max=1))
+    async with one_node(config) as node, neumann.connect(config.node.listen) as db:
+        served = []
+
+        async def work(number):
+            async with db.lock("job", ttl=3):
+                served.append(number)
+
+        with node.watching._calls.take():
+            await asyncio.gather(*map(work, range(3)))
+        assert served == [0, 1, 2]

@@ -1,0 +1,358 @@
+"""Locks on a simulated cluster, where virtual time makes leases and races exact."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import itertools
+
+import pytest
+
+from neumann.client import Store
+from neumann.errors import LockLost, LockTimeout, OutcomeUnknown, Paused
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE
+from tests.campaigns.sim.cancelling import cancel_at
+from tests.campaigns.sim.coordinating import SimStore
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+
+LONG = 600.0
+
+
+def simulated(script):
+    """Make a plain test of a coroutine whose first parameter connects a new store."""
+
+    def test(**parameters):
+        world = World(script.__name__)
+
+        async def main():
+            await form(world)
+            await script(lambda: SimStore(world._setting()), **parameters)
+
+        with world:
+            world.loop.run(main(), limit_s=400)
+
+    functools.update_wrapper(test, script, assigned=("__name__", "__doc__"))
+    signature = inspect.signature(script)
+    test.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
+    return test
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def keys(db: Store, *tables):
+    return [row.key for table in tables for row in [row async for row in db.scan(table)]]
+
+
+async def leftovers(db: Store):
+    return await keys(db, LOCK_TABLE, LOCK_QUEUE_TABLE, EXPIRY_TABLE)
+
+
+async def hold(db: Store, seconds=0.0, ttl=LONG, served=None, label=None):
+    async with db.lock("job", ttl=ttl):
+        if served is not None:
+            served.append(label)
+        await asyncio.sleep(seconds)
+
+
+async def queue_up(work):
+    task = asyncio.create_task(work)
+    await asyncio.sleep(0.2)
+    return task
+
+
+def intercept(db, method, replacement):
+    """`replacement` gets the real method and its arguments."""
+    setattr(db, method, functools.partial(replacement, getattr(db, method)))
+
+
+def kill(db):
+    """From now on the store sends nothing."""
+
+    async def hang(*_, **__):
+        await asyncio.Event().wait()
+
+    db._commit = db._commit_urgently = hang
+
+
+# --- order and cost ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("count", [5, 40])
+@simulated
+async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
+    db, served, reads = connect(), [], []
+
+    async def counted(real, *arguments):
+        reads.append(arguments)
+        return await real(*arguments)
+
+    async with db.lock("job", ttl=LONG):
+        waiters = []
+        for number in range(count):
+            intercept(waiter := connect(), "_read", counted)
+            waiters.append(await queue_up(hold(waiter, served=served, label=number)))
+        before = await db.index()
+        reads.clear()
+    await asyncio.gather(*waiters)
+    assert served == list(range(count))
+    assert await db.index() - before <= 2 * count + 5  # and the failed attempt and the ticket before
+    assert len(reads) <= 4 * count
+    assert not await leftovers(db)
+
+
+@simulated
+async def test_waiting_costs_no_scans(connect):
+    """A scan sorts the memtable. When every waiter scanned at every poll, 1,500 of them stopped the queue."""
+    waiters, scans = connect(), []
+
+    async def counted(real, *arguments):
+        scans.append(arguments)
+        return await real(*arguments)
+
+    intercept(waiters, "_page", counted)
+    await asyncio.gather(*[await queue_up(hold(waiters, 5.0, ttl=10)) for _ in range(10)])
+    assert len(scans) <= 6 * 10
+
+
+@simulated
+async def test_a_holder_that_returns_at_once_does_not_overtake(connect):
+    served = []
+
+    async def again_and_again(label):
+        db = connect()
+        for _ in range(4):
+            await hold(db, 0.5, served=served, label=label)
+
+    await asyncio.gather(*[await queue_up(again_and_again(label)) for label in "abc"])
+    assert "".join(served) == "abc" * 4
+
+
+@simulated
+async def test_an_uncontended_lock_takes_one_entry_also_after_contention(connect):
+    db = connect()
+    await asyncio.gather(*(hold(connect(), 0.1) for _ in range(3)))
+    before = await db.index()
+    async with db.lock("job") as held:
+        assert held.number == before + 1 == (await db.get(LOCK_TABLE, "job")).revision
+
+
+@simulated
+async def test_a_client_of_the_previous_release_excludes_and_its_delete_admits(connect):
+    old, served = connect(), []
+    await old.put(LOCK_TABLE, "job", {}, if_absent=True, expires_in=LONG)
+    waiter = await queue_up(hold(connect(), served=served))
+    await asyncio.sleep(20)
+    assert not served
+    await old.delete(LOCK_TABLE, "job")
+    await asyncio.wait_for(waiter, 0.5)
+
+
+@simulated
+async def test_a_release_just_before_the_watch_wakes_the_waiter(connect):
+    db, waiter, released = connect(), connect(), []
+    await db.put(LOCK_TABLE, "job", {})
+
+    async def release_first(real, *arguments):
+        if not released:
+            released.append(await db.delete(LOCK_TABLE, "job"))
+        return await real(*arguments)
+
+    intercept(waiter, "_changes", release_first)
+    await asyncio.wait_for(hold(waiter), 1.0)
+    assert released
+
+
+@pytest.mark.parametrize(("ttl", "delay_s_max"), [(1.0, 2.0), (LONG, 15.0)])
+@simulated
+async def test_a_dead_waiter_delays_the_queue_only_briefly(connect, ttl, delay_s_max):
+    dead, served = connect(), []
+    async with connect().lock("job", ttl=LONG):
+        await queue_up(hold(dead, ttl=ttl))
+        waiters = [await queue_up(hold(connect(), served=served, label=label)) for label in "abc"]
+        kill(dead)
+    await asyncio.wait_for(asyncio.gather(*waiters), delay_s_max)
+    assert served == list("abc")
+
+
+@simulated
+async def test_waiters_keep_their_order_for_many_leases_and_when_one_leaves(connect):
+    db, served = connect(), []
+    async with db.lock("job", ttl=1):
+        waiters = [await queue_up(hold(connect(), ttl=1, served=served, label=label)) for label in "abcd"]
+        await asyncio.sleep(3)
+        waiters.pop(1).cancel()
+        await db.delete(LOCK_QUEUE_TABLE, (await keys(db, LOCK_QUEUE_TABLE))[0])  # it is written again
+        await asyncio.sleep(3)
+    await asyncio.gather(*waiters)
+    assert served == list("acd") and not await leftovers(db)
+
+
+@pytest.mark.parametrize("wait_s", [0, 2.0])
+@simulated
+async def test_wait_s_bounds_the_wait(connect, wait_s):
+    db = connect()
+    async with db.lock("job", ttl=LONG, wait_s=wait_s):
+        began_s = now()
+        with pytest.raises(LockTimeout):
+            async with connect().lock("job", ttl=LONG, wait_s=wait_s):
+                pytest.fail("two holders")
+        assert wait_s <= now() - began_s < wait_s + 0.5
+        assert not await keys(db, LOCK_QUEUE_TABLE)
+
+
+# --- cancellation --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("ahead", [0, 1, 2])
+@simulated
+async def test_a_cancellation_at_any_await_leaves_nothing_behind(connect, ahead, is_late):
+    db = connect()
+    for await_number in itertools.count():
+        others = [await queue_up(hold(connect(), 0.5)) for _ in range(ahead)]
+        was_cancelled = await cancel_at(hold(db, 0.01), await_number, is_late=is_late)
+        await asyncio.wait_for(asyncio.gather(*others), 2.0)
+        await asyncio.sleep(0.3)
+        assert not await leftovers(db), f"after a cancellation at await {await_number}"
+        if not was_cancelled:
+            break
+    assert await_number >= 3 + 3 * ahead
+
+
+@simulated
+async def test_an_acquisition_whose_response_is_lost_is_undone(connect):
+    db, lands_late = connect(), []
+
+    async def lose_response(real, plain):
+        del db._commit
+        lands_late.append(asyncio.get_running_loop().call_later(0.5, asyncio.ensure_future, real(plain)))
+        raise OutcomeUnknown("no response")
+
+    intercept(db, "_commit", lose_response)
+    with pytest.raises(OutcomeUnknown):
+        await hold(db)
+    await asyncio.sleep(2)
+    assert not await leftovers(db)
+
+
+# --- leases --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@simulated
+async def test_a_release_that_finds_the_row_gone_raises_and_spares_the_next_holder(connect, is_replaced):
+    db = connect()
+    with pytest.raises(LockLost):
+        async with db.lock("job", ttl=LONG):
+            await db.delete(LOCK_TABLE, "job")
+            if is_replaced:
+                await queue_up(hold(connect(), LONG))
+    assert await keys(db, LOCK_TABLE) == ["job"] * is_replaced
+
+
+@simulated
+async def test_the_exception_of_a_block_is_not_replaced(connect):
+    db = connect()
+    with pytest.raises(ZeroDivisionError):
+        async with db.lock("job", ttl=LONG):
+            await db.delete(LOCK_TABLE, "job")
+            raise ZeroDivisionError
+
+
+@simulated
+async def test_a_lease_counts_from_the_request(connect):
+    """The response to a renewal is late, and then the holder is cut off. It must stop before the next
+    starts."""
+    db, events = connect(), []
+
+    async def late_then_never(real, plain):
+        index = await real(plain)
+        kill(db)
+        await asyncio.sleep(3)
+        return index
+
+    async def holder():
+        with pytest.raises(LockLost):
+            async with db.lock("job", ttl=6):
+                try:
+                    await asyncio.sleep(LONG)
+                finally:
+                    events.append("first stops")
+        assert not asyncio.current_task().cancelling()
+
+    intercept(db, "_commit_urgently", late_then_never)
+    await asyncio.gather(await queue_up(holder()), hold(connect(), served=events, label="second starts"))
+    assert events == ["first stops", "second starts"]
+
+
+@simulated
+async def test_a_block_does_not_start_after_its_lease(connect):
+    db, served = connect(), []
+
+    async def late(real, plain):
+        del db._commit
+        index = await real(plain)
+        await asyncio.sleep(5)
+        return index
+
+    intercept(db, "_commit", late)
+    slow = await queue_up(hold(db, ttl=2, served=served, label="slow"))
+    async with connect().lock("job", ttl=LONG):
+        await asyncio.sleep(10)
+        assert not served
+    await slow
+    assert served == ["slow"]
+
+
+def refuse_for(db, seconds):
+    until_s = now() + seconds
+
+    async def refuse(real, plain):
+        if now() < until_s:
+            raise Paused("writes are paused")
+        return await real(plain)
+
+    intercept(db, "_commit_urgently", refuse)
+
+
+@simulated
+async def test_refused_renewals_cost_the_lock_only_when_the_lease_ends(connect):
+    db = connect()
+    async with db.lock("job", ttl=6):
+        refuse_for(db, 5.5)
+        await asyncio.sleep(10)
+    with pytest.raises(LockLost):
+        async with db.lock("job", ttl=6):
+            refuse_for(db, 6.5)
+            await asyncio.sleep(10)
+
+
+@simulated
+async def test_a_refused_release_is_retried_and_still_reports_a_loss(connect):
+    db = connect()
+    async with db.lock("job", ttl=LONG):
+        refuse_for(db, 5)
+    assert await keys(db, LOCK_TABLE)
+    await asyncio.wait_for(hold(connect()), 6)
+    with pytest.raises(LockLost):
+        async with db.lock("job", ttl=LONG):
+            await db.delete(LOCK_TABLE, "job")
+            refuse_for(db, 5)
+
+
+@simulated
+async def test_a_release_whose_response_is_lost_is_not_a_loss(connect):
+    db = connect()
+
+    async def lose_response(real, plain: command.Command):
+        await real(plain)
+        raise OutcomeUnknown("no response")
+
+    async with db.lock("job", ttl=LONG):
+        intercept(db, "_commit_urgently", lose_response)
+    assert not await leftovers(db)

@@ -1,1 +1,0 @@
-"""Locks: on a simulated cluster, and with real nodes, threads and forks."""

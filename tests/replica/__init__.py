@@ -1,0 +1,1 @@
+"""The write path and its maintenance, on real nodes."""

@@ -1,0 +1,221 @@
+"""A running follower replaces its log by a snapshot, and when it must not do that."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import shutil
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from neumann.env.disk import RealDisk
+from neumann.format.message import SnapshotOffer
+from neumann.node import host
+from neumann.node.node import Node
+from neumann.runtime import real_env
+from neumann.snapshot import transfer
+from neumann.snapshot.publish import list_published
+from tests.support.nodes import config_of, configs_of, keys_of, leads, one_node, start, until, write_rows
+
+
+async def test_a_snapshot_older_than_the_log_is_not_installed(tmp_path: Path) -> None:
+    """Bug 30: while a snapshot was fetched, another leader could replicate entries beyond it. The install
+    then threw away acknowledged entries."""
+    async with one_node(config_of(tmp_path)) as node:
+        await write_rows(node, range(50))
+        made = await node.snapshot()
+        await write_rows(node, range(50, 100))
+        replica = node.replica
+        assert replica is not None
+        point = replica.manifest.point
+        assert point.index == made["index"]
+        node.host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *point, 1))
+        await until(lambda: not node.host._is_installing, "the install has ended")
+        await until(lambda: node.replica is not None and node.replica.leads, "it leads again")
+        assert len(await keys_of(node)) == 100
+
+
+async def test_a_joining_node_waits_for_a_snapshot_that_is_gone(tmp_path: Path) -> None:
+    """Bug: a joining node stopped if the snapshot that it fetched was pruned, or deleted by a user."""
+    first, second = configs_of(tmp_path, 2)
+    running = await start(second)
+
+    def is_refused() -> bool:
+        shutil.rmtree(tmp_path / "n1/raft/snapshots", ignore_errors=True)  # the leader may link files again
+        return "could not be fetched" in running.node.serving()[1]
+
+    try:
+        leading = await start(first)
+        try:
+            await until(lambda: leads(leading.node), "n1 leads")
+            await until(is_refused, "n2 has asked for one")
+            assert not running.node.failed.done()
+            await leading.node.snapshot()
+            await until(lambda: running.node.replica is not None, "n2 has joined")
+        finally:
+            await leading.stop()
+    finally:
+        await running.stop()
+
+
+async def test_a_joining_node_never_gets_a_snapshot_that_a_user_put_there(tmp_path: Path) -> None:
+    """Bug: the leader gave out the newest snapshot in its directory, even a copy from another cluster. The
+    joining node then became a member of that cluster."""
+    other = config_of(tmp_path / "other")
+    async with one_node(other) as node:
+        await write_rows(node, range(200))
+        foreign = await node.snapshot()
+    first, second = configs_of(tmp_path, 2)
+    joining, leading = await start(second), await start(first)
+    try:
+        await until(lambda: joining.node.replica is not None, "n2 has joined")
+        await joining.stop()
+        shutil.rmtree(tmp_path / "n2")
+        copied = tmp_path / "n1/raft/snapshots/copied"
+        shutil.copytree(tmp_path / f"other/n1/raft/snapshots/{foreign['id']}", copied)
+        joining = await start(second)
+        await until(lambda: joining.node.replica is not None, "n2 has joined anew")
+        assert leading.node.replica is not None and joining.node.replica is not None
+        assert joining.node.replica.manifest.history == leading.node.replica.manifest.history
+    finally:
+        await joining.stop()
+        await leading.stop()
+
+
+async def test_a_requested_snapshot_is_kept_after_an_install(tmp_path: Path) -> None:
+    """Bug: a member that had installed a requested snapshot pruned it like any other one, although the answer
+    to the request named this member as a holder."""
+    configs = [
+        replace(config, snapshot=replace(config.snapshot, keep_newest=1, keep_age_min_s=0.0))
+        for config in configs_of(tmp_path, 3)
+    ]
+    running = [await start(config) for config in configs]
+    try:
+        await until(lambda: all(r.node.replica is not None for r in running), "all are members")
+        await write_rows(running[0].node, range(50))
+        asked = await running[0].node.snapshot()
+        await running[2].stop()
+        shutil.rmtree(tmp_path / "n3")
+        running[2] = await start(configs[2])
+        joining = running[2].node
+        await until(lambda: joining.replica is not None, "n3 has joined anew")
+        later = await running[0].node.snapshot()
+        await until(lambda: _newest(joining) >= later["index"], "n3 has published it and pruned")
+        kept = [published.id for published in list_published(joining.env.disk, joining.paths.snapshots)]
+        assert kept == [later["id"], asked["id"]]
+    finally:
+        for one in running:
+            await one.stop()
+
+
+def _newest(node: Node) -> int:
+    return node.replica.snapshots.newest[0] if node.replica is not None else 0
+
+
+class _NoScratch(RealDisk):
+    """A disk without room in scratch/."""
+
+    refused = 0
+
+    def make_dirs(self, path: str) -> None:
+        if "/scratch/" in path:
+            self.refused += 1
+            raise OSError(errno.ENOSPC, "No space left on device", path)
+        super().make_dirs(path)
+
+
+async def test_a_member_without_room_for_a_snapshot_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: a full disk while a snapshot was fetched ended the running follower (R9)."""
+    monkeypatch.setattr(host, "_INSTALL_AGAIN_S", 0.2)
+    env = real_env()
+    env.disk = disk = _NoScratch()
+    async with one_node(config_of(tmp_path), env) as node:
+        await write_rows(node, range(10))
+        await node.snapshot()
+        replica = node.replica
+        assert replica is not None
+        offer = SnapshotOffer(replica.raft.term, *replica.manifest.point, 1)
+        node.host.needs_snapshot("n1", offer)
+        await until(lambda: disk.refused > 0, "there was no room")
+        began_s = time.monotonic()
+
+        def is_tried_again() -> bool:
+            node.host.needs_snapshot("n1", offer)
+            return disk.refused > 1
+
+        await until(is_tried_again, "it tries again")
+        assert time.monotonic() - began_s >= 0.15, "but not at once"
+        assert not node.failed.done() and len(await keys_of(node)) == 10
+
+
+def _bad_sector(*_: object) -> dict[str, Any]:
+    raise OSError(errno.EIO, "it can't be read now")
+
+
+async def test_a_member_goes_on_when_the_leader_can_not_read_its_own_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: a bad sector on the leader's disk ended the follower that fetched the snapshot."""
+    async with one_node(config_of(tmp_path)) as node:
+        await write_rows(node, range(10))
+        await node.snapshot()
+        replica = node.replica
+        assert replica is not None
+        monkeypatch.setattr(transfer, "describe", _bad_sector)
+        offer = SnapshotOffer(replica.raft.term, *replica.manifest.point, 1)
+        node.host.needs_snapshot("n1", offer)
+        await until(lambda: not node.host._is_installing, "the install has ended")
+        assert len(await keys_of(node)) == 10 and not node.failed.done()
+
+
+async def test_a_joining_node_waits_while_the_leader_can_not_read_its_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: the same ended a joining node."""
+    first, second = configs_of(tmp_path, 2)
+    leading = await start(first)
+    try:
+        with monkeypatch.context() as patched:
+            patched.setattr(transfer, "describe", _bad_sector)
+            joining = await start(second)
+            try:
+                await until(lambda: "can't be read now" in joining.node.serving()[1], "it was told")
+                assert not joining.node.failed.done()
+                patched.undo()
+                await until(lambda: joining.node.replica is not None, "n2 has joined")
+            finally:
+                await joining.stop()
+    finally:
+        await leading.stop()
+
+
+async def test_only_one_loop_opens_the_replica_after_an_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: the install asked the peers although another loop already did. Both then opened the replica."""
+    async with one_node(config_of(tmp_path)) as node:
+        await write_rows(node, range(10))
+        await node.snapshot()
+        host, replica = node.host, node.replica
+        assert replica is not None
+        run = host._open
+
+        async def not_yet() -> bool:
+            monkeypatch.setattr(host, "_open", run)
+            return True
+
+        monkeypatch.setattr(host, "_open", not_yet)
+        monkeypatch.setattr(replica, "holds", lambda _: False)
+        host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *replica.manifest.point, 1))
+        await until(lambda: not host._is_installing, "the install has ended")
+        host._begin_asking()
+        asking = [task for task in asyncio.all_tasks() if "_ask_until_running" in repr(task.get_coro())]
+        assert len(asking) == 1
+        await until(lambda: leads(node), "it leads again")
+        assert len(await keys_of(node)) == 10

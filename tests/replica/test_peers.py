@@ -1,0 +1,59 @@
+"""Which messages go to the other members, and in which order."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+from unittest.mock import patch
+
+from neumann.format.frame import Frame
+from tests.support.nodes import cluster, leads, start, until, write_rows
+
+_CACHE_BYTES = 64 * 1024
+_HEARTBEATS = 15
+
+
+async def test_frames_for_a_follower_far_behind_are_read_once(tmp_path: Path) -> None:
+    """Bug: a heartbeat overtook frames that were still being read from the disk, and the follower refused it.
+    So with each heartbeat, everything under way was read and sent once more."""
+    async with cluster(tmp_path) as running:
+        leader = next(one for one in running if leads(one.node))
+        behind = next(one for one in running if one is not leader)
+        await behind.stop()
+        replica = leader.node.replica
+        assert replica is not None
+        replica.wal._cache.bytes_max = _CACHE_BYTES
+        await write_rows(leader.node, range(200), "x" * 20_000)
+        read_frames, send, term = replica.wal.read_frames, replica.env.net.send, replica.raft.term
+        read_bytes, sent, released = 0, 0, threading.Event()
+
+        def read_late(after_index: int, last_index: int) -> tuple[Frame, ...]:
+            nonlocal read_bytes
+            released.wait(20.0)
+            frames = read_frames(after_index, last_index)
+            read_bytes += sum(len(frame.data) for frame in frames)
+            return frames
+
+        def count(address: str, payload: bytes) -> None:
+            nonlocal sent
+            sent += address == behind.node.config.node.advertise
+            send(address, payload)
+
+        with (
+            patch.object(replica.wal, "read_frames", read_late),
+            patch.object(replica.env.net, "send", count),
+        ):
+            again = running[running.index(behind)] = await start(behind.node.config)
+            await until(lambda: sent > _HEARTBEATS, "heartbeats while it is read")
+            async with asyncio.timeout(5.0):
+                await replica.io_threads.read.run(lambda: "a client's read waits for none of it")
+            released.set()
+            end = replica.raft.last.index
+            await until(
+                lambda: (node := again.node.replica) is not None and node.raft.durable_index >= end,
+                "it has caught up",
+            )
+        assert leads(leader.node) and replica.raft.term == term
+        log_bytes = sum(segment.bytes for segment in replica.wal.segments())
+        assert log_bytes / 2 < read_bytes < 1.5 * log_bytes

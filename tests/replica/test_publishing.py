@@ -1,0 +1,296 @@
+"""Published snapshots belong to the users. The node does not need the files that they delete there."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+import threading
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from neumann.config import Config
+from neumann.env.disk import RealDisk
+from neumann.format import names
+from neumann.format.command import encode_put, pack_value
+from neumann.node import host
+from neumann.node.node import Node
+from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
+from neumann.runtime import real_env
+from neumann.snapshot import publish
+from tests.support.nodes import config_of, one_node, put, rounds, until
+
+
+def _config(root: Path) -> Config:
+    config = Config()
+    return replace(
+        config,
+        node=replace(config.node, id="n1", data_dir=str(root)),
+        snapshot=replace(config.snapshot, interval_entries=10, publish_interval_s=1e9),
+    )
+
+
+async def test_the_newest_published_snapshot_is_completed_after_its_tables_were_merged(
+    tmp_path: Path,
+) -> None:
+    """Bug: the audit only knew the newest manifest. If a user deleted files of an older published snapshot
+    whose tables had been merged, that snapshot was lost."""
+    node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
+    try:
+        await _fill(node, 0, 20)
+        made = await node.snapshot()
+        await _fill(node, 20, 300)
+        assert node.replica is not None
+        await node.replica.snapshots.checkpointer.drain()
+        published = node.replica.snapshots.published
+        assert published is not None and published.snapshot_id == made["id"]
+        assert node.replica.manifest.point.index > made["index"] + 200
+        merges = node.host.metrics.compaction_seconds.buckets
+        await until(lambda: any(merges), "a merge has ended, and was counted")
+        assert node.host.metrics.compaction_written_bytes > 0
+        shutil.rmtree(tmp_path / "raft/snapshots")
+        missing = publish.audit(node.env.disk, node.paths, published)
+        assert missing == 1 + len(published.tables)
+        newest = publish.newest_complete(node.env.disk, node.paths.snapshots)
+        assert newest is not None and newest.id == made["id"]
+    finally:
+        await node.stop()
+
+
+async def test_a_restarted_node_still_knows_what_it_published(tmp_path: Path) -> None:
+    """Bug: after a restart a leader offered the base of its log as a snapshot, which was never published."""
+    node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
+    await _fill(node, 0, 20)
+    made = await node.snapshot()
+    await node.stop()
+    node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
+    try:
+        assert node.replica is not None and node.replica.snapshots.published is not None
+        assert node.replica.snapshots.published.snapshot_id == made["id"]
+        assert (tmp_path / "raft/snapshots" / made["id"] / "manifest").exists()
+    finally:
+        await node.stop()
+
+
+async def _fill(node: Node, start: int, stop: int) -> None:
+    for number in range(start, stop):
+        await node.write(encode_put("t", f"k{number:04}", pack_value(number)))
+
+
+class _SlowLinks(RealDisk):
+    """A disk on which publishing a snapshot takes a while."""
+
+    def link(self, source: str, target: str) -> None:
+        threading.Event().wait(0.1 if names.TEMPORARY in target else 0)
+        super().link(source, target)
+
+
+class _FullDisk(RealDisk):
+    """While `is_full`, there is no room for published snapshots."""
+
+    is_full = False
+    refused = 0
+
+    def make_dirs(self, path: str) -> None:
+        if self.is_full and path.endswith(names.TEMPORARY):
+            self.refused += 1
+            raise OSError(errno.ENOSPC, "No space left on device", path)
+        super().make_dirs(path)
+
+
+async def test_an_audit_leaves_a_snapshot_alone_while_it_is_published(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: the audit took a snapshot that was just being published for the rest of a crash, and removed it.
+    Then its links failed, and the node stopped."""
+    monkeypatch.setattr(host, "_AUDIT_S", 0.01)
+    env = real_env()
+    env.disk = _SlowLinks()
+    async with one_node(config_of(tmp_path), env) as node:
+        await node.write(put("a"))
+        made = await node.snapshot()
+        assert publish.open_published(env.disk, f"{node.paths.snapshots}/{made['id']}").tables
+
+
+async def test_a_failed_audit_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bug: if the disk was full, or a user deleted files at the same moment, the audit failed and the node
+    stopped."""
+    monkeypatch.setattr(host, "_AUDIT_S", 0.01)
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    async with one_node(config_of(tmp_path), env) as node:
+        await node.write(put("a"))
+        made = await node.snapshot()
+        disk.is_full = True
+        os.rename(
+            f"{node.paths.snapshots}/{made['id']}", tmp_path / "gone"
+        )  # one step, because the audit runs meanwhile
+        await until(lambda: disk.refused > 1, "the audit has failed twice")
+        disk.is_full = False
+        await until(lambda: disk.exists(f"{node.paths.snapshots}/{made['id']}"), "it is linked again")
+        assert not node.failed.done()
+
+
+async def test_publishing_waits_for_room_on_a_full_disk(tmp_path: Path) -> None:
+    """Bug: a disk that was full for a moment while a snapshot was published stopped the node (R9)."""
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    async with one_node(config_of(tmp_path), env) as node:
+        await node.write(put("a"))
+        disk.is_full = True
+        asked = asyncio.create_task(node.snapshot())
+        await until(lambda: disk.refused > 0, "publishing found no room")
+        await node.write(put("b"))
+        assert not asked.done()
+        disk.is_full = False
+        made = await asked
+        assert publish.open_published(disk, f"{node.paths.snapshots}/{made['id']}").tables
+
+
+async def test_a_snapshot_that_waits_for_room_keeps_its_tables(tmp_path: Path) -> None:
+    """Bug: if two newer snapshots were made meanwhile, and its tables were merged away, publishing it ended
+    the node."""
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    node = await Node.start(_config(tmp_path), env, bootstrap=True)
+    try:
+        await _fill(node, 0, 20)
+        disk.is_full = True
+        asked = asyncio.create_task(node.snapshot())
+        await _fill(node, 20, 300)
+        assert node.replica is not None
+        await node.replica.snapshots.checkpointer.drain()
+        merges = node.host.metrics.compaction_seconds.buckets
+        await until(lambda: any(merges), "a merge has ended")
+        await _fill(node, 300, 330)
+        await node.replica.snapshots.checkpointer.drain()
+        assert disk.refused and not asked.done()
+        disk.is_full = False
+        made = await asked
+        newest = publish.newest_complete(disk, node.paths.snapshots)
+        assert newest is not None and newest.id == made["id"]
+        assert not node.failed.done()
+    finally:
+        await node.stop()
+
+
+async def test_writes_go_on_after_a_flush_while_a_snapshot_waits_for_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: writes that waited for a flush went on only when a snapshot was published."""
+    env = real_env()
+    env.disk = disk = _FullDisk()
+    node = await Node.start(_config(tmp_path), env, bootstrap=True)
+    run, may_flush = env.jobs.run, asyncio.Event()
+
+    async def when_it_may(function: str, params: Mapping[str, object]) -> dict[str, Any]:
+        await may_flush.wait()
+        return await run(function, params)
+
+    try:
+        await _fill(node, 0, 5)
+        disk.is_full = True
+        asked = asyncio.create_task(node.snapshot())
+        await until(lambda: disk.refused > 0, "publishing found no room")
+        replica = node.replica
+        assert replica is not None
+        monkeypatch.setattr(env.jobs, "run", when_it_may)
+        filling = asyncio.create_task(_fill(node, 5, 300))
+        await until(lambda: replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS, "flushes lag behind")
+        await until(lambda: bool(replica.proposer._queue), "a write waits for them")
+        may_flush.set()
+        await filling
+        assert not asked.done()
+        disk.is_full = False
+        await asked
+    finally:
+        may_flush.set()
+        await node.stop()
+
+
+async def test_a_busy_cluster_publishes_once_an_interval(tmp_path: Path) -> None:
+    """Bug: until the first snapshot was published, every one was queued to be published."""
+    config = config_of(tmp_path)
+    config = replace(config, snapshot=replace(config.snapshot, interval_entries=10, publish_interval_s=60.0))
+    env = real_env()
+    env.disk = _SlowLinks()
+    async with one_node(config, env) as node:
+        for key in range(60):
+            await node.write(put(f"{key:03d}"))
+        replica = node.replica
+        assert replica is not None
+        await until(lambda: not replica.snapshots.in_progress, "all snapshots are made")
+        assert replica.manifest.point.index >= 50
+        published = publish.list_published(env.disk, node.paths.snapshots)
+        assert len([one for one in published if one.index > 0]) == 1
+
+
+async def test_a_leader_without_a_published_snapshot_makes_one(tmp_path: Path) -> None:
+    """Bug: a user deleted raft/snapshots while a node was down. Without new writes, the cluster then had no
+    snapshot for joining nodes."""
+    node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
+    await _fill(node, 0, 20)
+    await node.snapshot()
+    await _fill(node, 20, 40)
+    assert node.replica is not None
+    await node.replica.snapshots.checkpointer.drain()
+    await node.stop()
+    shutil.rmtree(tmp_path / "raft/snapshots")
+    node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
+    try:
+        await until(lambda: publish.newest_complete(node.env.disk, node.paths.snapshots) is not None, "one")
+        assert node.replica is not None
+        replica = node.replica
+        await until(lambda: not replica.snapshots.in_progress, "it is done")
+        before = replica.applier.applied_index
+        await rounds(replica)
+        assert replica.raft.last.index == before, "one is enough"
+    finally:
+        await node.stop()
+
+
+async def test_a_copied_snapshot_newer_than_the_node_is_ignored(tmp_path: Path) -> None:
+    """Bug: a snapshot was copied from one member to another one that was behind. The second one could not
+    start any more."""
+    data, before = tmp_path / "data", tmp_path / "before"
+    node = await Node.start(_config(data), real_env(), bootstrap=True)
+    await _fill(node, 0, 5)
+    made = await node.snapshot()
+    await node.stop()
+    shutil.copytree(data, before, symlinks=True)
+    node = await Node.start(_config(data), real_env(), bootstrap=True)
+    await _fill(node, 5, 9)
+    newer = await node.snapshot()
+    await node.stop()
+    shutil.copytree(data / "raft/snapshots" / newer["id"], before / "raft/snapshots" / newer["id"])
+    node = await Node.start(_config(before), real_env(), bootstrap=True)
+    try:
+        assert node.replica is not None and node.replica.snapshots.published is not None
+        assert node.replica.snapshots.published.snapshot_id == made["id"]
+    finally:
+        await node.stop()
+
+
+async def test_a_snapshot_is_reported_although_this_node_installs_one_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: a node that had no replica for a moment answered that nothing was done, although the cluster had
+    made the requested snapshot."""
+    async with one_node(config_of(tmp_path)) as node:
+        await node.write(put("a"))
+        on_leader, replica = node.admin.on_leader, node.replica
+
+        async def administer_and_close(name: str, inputs: dict[str, Any]) -> dict[str, Any]:
+            made = await on_leader(name, inputs)
+            node.host.replica = None
+            asyncio.get_running_loop().call_later(0.1, setattr, node.host, "replica", replica)
+            return made
+
+        monkeypatch.setattr(node.admin, "on_leader", administer_and_close)
+        made = await node.snapshot()
+        assert made["durable_on"] == ["n1"] and node.replica is replica

@@ -1,0 +1,258 @@
+"""A family of clusters over one archive, and the right answer to each question about it.
+
+A root cluster works, is restored to some moment, and continues as a child. Others are restored from it, from
+a child, or from an older timeline. All archive into one directory. `Branches.expected` works out the rows
+that a target must give, or the exit code that refuses it. It uses only the recorded truth (world.Cluster),
+and nothing of neumann/restore.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from neumann.archive.targets import Target, TargetKind
+from neumann.env.interfaces import Disk
+from neumann.format import names
+from neumann.format.history import HistoryRecord
+from neumann.format.ids import Timeline
+from neumann.format.special import Ended
+from neumann.restore.plan import Request
+from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, Frame, Rows
+
+BAD_INPUT, BEYOND, AMBIGUOUS = 2, 3, 6
+ANY_LINE = ""
+_FOREVER = 1 << 62
+
+
+class PeerReport(NamedTuple):
+    """Rows, and the (timeline, index) of their last entry, or an exit code."""
+
+    exit_code: int
+    rows: Rows | None = None
+    origin: tuple[str, int] = ("", 0)
+
+
+@dataclass
+class Line:
+    """A cluster that archives, and the restore points on its whole line of history. `ended_ns` is when it
+    gave way to another."""
+
+    cluster: Cluster
+    points: list[tuple[str, int]] = field(default_factory=list)
+    ended_ns: int = 0
+
+    @property
+    def name(self) -> str:
+        """What --timeline takes."""
+        return str(self.cluster.manifest.history.timeline)
+
+    @property
+    def records(self) -> tuple[HistoryRecord, ...]:
+        """The records of its history, oldest first."""
+        return self.cluster.manifest.history.records
+
+    @property
+    def end(self) -> Frame:
+        """The last frame in the archive."""
+        return self.cluster.archived_end
+
+    @property
+    def made_ns(self) -> int:
+        """When its restore was. The root was always there."""
+        return self.records[-1].time_ns if len(self.records) > 1 else 0
+
+    def fork_of(self, number: int) -> int:
+        """The last index of the line's stretch `number`."""
+        return self.records[number + 1].fork_index if number + 1 < len(self.records) else _FOREVER
+
+    def origin(self, number: int, index: int) -> tuple[str, int]:
+        """Where an entry was written. The base of a timeline is its parent's fork."""
+        while number and index == self.records[number].base_index:
+            index = self.records[number].fork_index
+            number -= 1
+        return str(self.records[number].timeline), index
+
+
+class Branches:
+    """The world of one seed. Nothing before `first_index` and `first_time_ns` can be restored."""
+
+    def __init__(self, disk: Disk, base: str, seed: int) -> None:
+        self.disk = disk
+        self.base = base
+        self.random = random.Random(seed)
+        root = Cluster.fresh(disk, base, self.random.getrandbits(32))
+        self.archive = root.archive
+        self.backup = f"{base}/snapshots"
+        disk.make_dirs(self.backup)
+        self.first_index, self.first_time_ns = 0, T0
+        self.lines = [Line(root)]
+        self._names = 0
+        self.work(self.lines[0])
+
+    # --- what happens ----------------------------------------------------------------------------
+
+    def work(self, line: Line) -> None:
+        """Write frames of all kinds, restore points, some of them with the same name, and a seal at the
+        end."""
+        cluster = line.cluster
+        for _ in range(self.random.randrange(1, 4)):
+            cluster.work(self.random.randrange(3, 16), self.backup)
+            if self.random.random() < 0.6:
+                self._names += 1
+                name = f"point-{self.random.randint(1, self._names)}"
+                line.points.append((name, cluster.seal(name).last))
+        cluster.seal()
+
+    def fork_point(self) -> tuple[Line, int]:
+        """Where the next child begins: a line, and an index on it that is not a base."""
+        line = self.random.choice(self.lines)
+        frame = self.random.choice([f for f in line.cluster.frames if f.last <= line.end.last])
+        return line, self.random.randint(frame.first, frame.last)
+
+    def add_child(self, parent: Line, index: int, root: str, rows: Rows) -> None:
+        """`parent` was restored to `index` in `root`, with these rows. The child continues and archives."""
+        child = Cluster.restored(parent.cluster, root, rows)
+        line = Line(child, [(name, at) for name, at in parent.points if at <= index])
+        self.work(line)
+        self.lines.append(line)
+
+    def continue_parent(self) -> None:
+        """Nobody stopped the cluster that the newest child was restored from. It writes on, from about the
+        time of the restore or later."""
+        *before, made = self.lines[-1].records
+        left = next(line for line in self.lines if line.records == tuple(before))
+        moment_ns = made.time_ns + self.random.choice((-SECOND, 0, 60 * SECOND))
+        left.cluster.wall_ns = max(left.cluster.wall_ns, moment_ns)
+        if not left.ended_ns:
+            self.work(left)
+
+    def end(self) -> None:
+        """One line gives way, but not the last that is left."""
+        going = [line for line in self.lines if not line.ended_ns]
+        if len(going) > 1:
+            line = self.random.choice(going)
+            line.ended_ns = line.cluster.say(Ended(Timeline(99, 1), "a test")).time_ns
+            line.cluster.seal()
+
+    def retain(self) -> bool:
+        """Delete the log before a snapshot that all lines share, and the older snapshots."""
+        forks = [line.fork_of(0) for line in self.lines]
+        kept = sorted(filter(None, map(names.parse_snapshot, self.disk.list(self.backup))))
+        usable = [found for found in kept if found[0] <= min(self.lines[0].end.last, *forks)]
+        if not usable:
+            return False
+        index, _ = self.random.choice(usable)
+        root = self.lines[0]
+        for segment in root.cluster.log.segments():
+            if segment.sealed and segment.last_index <= index:
+                self.disk.unlink(f"{self.archive}/{segment.name}")
+                root_first = segment.last_index
+                for line in self.lines:
+                    line.points = [(name, at) for name, at in line.points if at > root_first]
+        for older in kept:
+            if older[0] < index:
+                self.disk.remove_tree(f"{self.backup}/{names.snapshot_name(*older)}")
+        self.first_index = index
+        self.first_time_ns = next(f.time_ns for f in root.cluster.frames if f.last == index)
+        return True
+
+    # --- what is asked ---------------------------------------------------------------------------
+
+    def request(self, target: Target, timeline: str, to: str) -> Request:
+        """A restore to a new directory."""
+        return Request(
+            target=target,
+            data_dir=f"{self.base}/nowhere",
+            node_id="n1",
+            address="h1:7878",
+            wal_dir=self.archive,
+            snapshot_dir=self.backup,
+            segment_bytes=SEGMENT_BYTES,
+            timeline=timeline,
+            to=to,
+        )
+
+    def question(self) -> tuple[Target, str]:
+        """A target and a --timeline: on entries, between them, outside of the archive, and at its edges."""
+        rng = self.random
+        line = rng.choice(self.lines)
+        timeline = line.name if rng.random() < 0.7 else ANY_LINE
+        frame = rng.choice(line.cluster.frames)
+        record = rng.choice(line.records)
+        exclusive = rng.random() < 0.3
+        match rng.randrange(8):
+            case 0 | 1:
+                index = rng.randint(frame.first, frame.last)
+            case 2:
+                edges = (record.fork_index, record.base_index, line.end.last, self.first_index)
+                index = max(0, rng.choice(edges) + rng.choice((-1, 0, 1)))
+            case 3 | 4:
+                time_ns = frame.time_ns + rng.choice((-1, 0, 1))
+                return Target(TargetKind.TIME, f"time {time_ns}", time_ns, exclusive=exclusive), timeline
+            case 5:
+                edges = (record.fork_time_ns, line.end.time_ns, self.first_time_ns, T0)
+                time_ns = max(1, rng.choice(edges) + rng.choice((-1, 0, 1)))
+                return Target(TargetKind.TIME, f"time {time_ns}", time_ns, exclusive=exclusive), timeline
+            case 6:
+                name = f"point-{rng.randint(1, self._names + 1)}"
+                return Target(
+                    TargetKind.NAME, f"restore point {name!r}", name=name, exclusive=exclusive
+                ), timeline
+            case _:
+                return Target(TargetKind.LATEST, "latest"), timeline
+        return Target(TargetKind.INDEX, f"index {index}", index=index, exclusive=exclusive), timeline
+
+    def expected(self, target: Target, timeline: str) -> PeerReport:
+        """The right answer. The lines are in the order of their restores, so the last one is the highest."""
+        if timeline != ANY_LINE:
+            (line,) = (line for line in self.lines if line.name == timeline)
+            return self._on(line, target)
+        until_ns = target.time_ns - target.exclusive if target.kind is TargetKind.TIME else _FOREVER
+        found = [one for one in self.lines if one.made_ns <= until_ns <= (one.ended_ns or _FOREVER)]
+        if not found:
+            return PeerReport(AMBIGUOUS)
+        line = found[-1]
+        rivals = [one for one in self.lines if one is not line and not one.ended_ns]
+        others = [frame for one in rivals for frame in self._data(one)]
+        if any(line.made_ns < frame.time_ns <= until_ns for frame in others):
+            return PeerReport(AMBIGUOUS)
+        return self._on(line, target)
+
+    def _data(self, line: Line) -> list[Frame]:
+        """The archived frames of clients on this timeline itself."""
+        base = line.records[-1].base_index
+        return [f for f in line.cluster.frames if f.is_data and base < f.first and f.last <= line.end.last]
+
+    def _on(self, line: Line, target: Target) -> PeerReport:
+        match target.kind:
+            case TargetKind.LATEST:
+                return self._state(line, len(line.records) - 1, line.end.last)
+            case TargetKind.TIME:
+                return self._at_time(line, target.time_ns - target.exclusive)
+            case TargetKind.INDEX:
+                index = target.index
+            case TargetKind.NAME:
+                named = [at for name, at in line.points if name == target.name]
+                if len(named) != 1:
+                    return PeerReport(BAD_INPUT if named else BEYOND)
+                index = named[0]
+        for number, record in enumerate(line.records):
+            if index == record.base_index or record.base_index < index <= line.fork_of(number):
+                return self._state(line, number, index - target.exclusive)
+        return PeerReport(BAD_INPUT)  # between a fork and the next base
+
+    def _at_time(self, line: Line, time_ns: int) -> PeerReport:
+        if not self.first_time_ns <= time_ns <= line.end.time_ns:
+            return PeerReport(BEYOND)
+        index = line.cluster.index_at(time_ns)
+        number = max(n for n, record in enumerate(line.records) if record.base_index <= index)
+        return self._state(line, number, index)
+
+    def _state(self, line: Line, number: int, index: int) -> PeerReport:
+        index = max(index, line.records[number].base_index) if number else index
+        origin = line.origin(number, index)
+        if index < self.first_index or index > line.end.last:
+            return PeerReport(BEYOND)
+        return PeerReport(0, line.cluster.rows_at(origin[1]), origin)

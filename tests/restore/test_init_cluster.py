@@ -1,0 +1,350 @@
+"""init-cluster and adoption: the data in a directory continue as a new timeline, or nothing changes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import neumann.sync
+from neumann.env.disk import RealDisk
+from neumann.env.interfaces import Env
+from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
+from neumann.format import node_files
+from neumann.format.names import Paths
+from neumann.format.node_files import SyncMark
+from neumann.node.startup import Action, decide, look
+from neumann.restore import swap
+from neumann.restore.adopt import Fork, SoleVoter, adopt, empty_base, find_data, newest_data, write_member
+from neumann.restore.init_cluster import InitOutcome, InitReport, InitRequest, init_cluster
+from neumann.snapshot.publish import open_published
+from neumann.store.manifests import load_newest, write_manifest
+from neumann.wal.slots import TwoSlotFile
+from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.record import ContentSync, NamesSync
+from tests.support.histories import SEGMENT_BYTES, T0, Cluster, Peers, copy_tree, make_env, rows_in
+
+DISK = RealDisk()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Cluster:
+    """A member with two snapshots, and one put after the newest."""
+    made = Cluster.fresh(DISK, str(tmp_path), 1)
+    made.put("a", 1)
+    made.snapshot()
+    made.put("b", 2)
+    made.snapshot()
+    made.put("tail", 3)
+    return made
+
+
+def backup(cluster: Cluster, root: Path, *parts: str) -> str:
+    """A new data directory with only these parts of the member's."""
+    for part in parts:
+        copy_tree(DISK, f"{cluster.root}/{part}", f"{root}/{part}")
+    return str(root)
+
+
+def begin(root: str, env: Env | None = None, **more: object) -> InitReport:
+    wanted = InitRequest(root, "n9", "h9:7878", segment_bytes=SEGMENT_BYTES, **more)  # type: ignore[arg-type]
+    return asyncio.run(init_cluster(env or make_env(DISK), wanted))
+
+
+@pytest.mark.parametrize("parts", [("store",), ("raft/snapshots",), ("store", "raft/snapshots")])
+def test_a_restored_backup_is_adopted_and_the_command_repeats_harmlessly(
+    cluster: Cluster, tmp_path: Path, parts: tuple[str, ...]
+) -> None:
+    root = backup(cluster, tmp_path / "new", *parts)
+    newest = newest_data(DISK, Paths(root))
+    assert newest == cluster.manifest
+    report = begin(root)
+    assert report.outcome is InitOutcome.ADOPTED and "2 rows" in report.text and "are not here" in report.text
+    assert set(rows_in(DISK, root)) == {("t", "a"), ("t", "b")}
+    base = load_newest(DISK, Paths(root).store)
+    assert base is not None and base == report.base
+    assert base.configuration.voters == ("n9",) and base.history.descends_from(newest.history)
+    assert base.archiving.on and base.archiving.through == base.point.index
+    again = begin(root)
+    assert again.outcome is InitOutcome.ALREADY and again.base == base
+    assert len(swap.list_aside(DISK, root)) == 1
+
+
+def test_a_flat_copy_of_a_snapshot_is_adopted(cluster: Cluster, tmp_path: Path) -> None:
+    root = tmp_path / "new"
+    copy_tree(DISK, f"{cluster.paths.snapshots}/latest", f"{root}/raft/snapshots")
+    assert begin(str(root)).outcome is InitOutcome.ADOPTED
+    assert set(rows_in(DISK, str(root))) == {("t", "a"), ("t", "b")}
+
+
+def test_a_named_snapshot_is_adopted(cluster: Cluster, tmp_path: Path) -> None:
+    root = backup(cluster, tmp_path / "new", "raft/snapshots")
+    older = find_data(DISK, Paths(root))[1].manifest.snapshot_id
+    with pytest.raises(NotFound):
+        begin(root, snapshot_id="77-7")
+    begin(root, snapshot_id=older)
+    assert set(rows_in(DISK, root)) == {("t", "a")}
+
+
+def test_an_empty_directory_becomes_a_new_empty_cluster(tmp_path: Path) -> None:
+    root = str(tmp_path / "new")
+    report = begin(root)
+    assert report.outcome is InitOutcome.CREATED and "NEW, EMPTY" in report.text
+    assert rows_in(DISK, root) == {}
+    assert begin(root).outcome is InitOutcome.ALREADY
+
+
+def test_what_is_not_ours_and_a_nested_backup_are_named(cluster: Cluster, tmp_path: Path) -> None:
+    root = tmp_path / "new"
+    backup(cluster, root / "var/lib/neumann", "store", "raft/snapshots")
+    (root / "etc/neumann").mkdir(parents=True)
+    with pytest.raises(RefusedByState, match="unpacked below") as refused:
+        begin(str(root))
+    assert f"{root}/var/lib/neumann" in str(refused.value)
+    shutil.rmtree(root / "var")
+    with pytest.raises(RefusedByState, match="unknown files: etc"):
+        begin(str(root))
+
+
+def test_incomplete_data_are_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    root = backup(cluster, tmp_path / "new", "store", "raft/snapshots")
+    for table in Path(root).rglob("*.table"):
+        table.unlink()
+    with pytest.raises(Corrupt, match="missing"):
+        begin(root)
+    with pytest.raises(NotFound):
+        begin(root, snapshot_id=cluster.manifest.snapshot_id)
+    assert not DISK.exists(Paths(root).vote)
+
+
+def test_a_log_alone_is_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    """Bug: without a manifest and a vote, the log counted as debris of a bootstrap, and was deleted."""
+    root = backup(cluster, tmp_path / "new", "raft/wal")
+    before = {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+    with pytest.raises(RefusedByState):
+        begin(root)
+    with pytest.raises(RefusedByState), neumann.sync.open(root):
+        pass
+    assert decide(look(DISK, Paths(root)), "n1", {}, {}, bootstrap=True).action is Action.REFUSE
+    assert before == {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+    swap.rejoin(DISK, root, T0)
+    assert begin(root).outcome is InitOutcome.CREATED
+
+
+def test_going_back_to_an_older_snapshot_has_to_be_asked_for(cluster: Cluster, tmp_path: Path) -> None:
+    root = backup(cluster, tmp_path / "new", "raft/snapshots")
+    shutil.rmtree(Path(root, "raft/snapshots/latest"))
+    newest, older, *_ = find_data(DISK, Paths(root))
+    Path(newest.directory, "manifest").unlink()
+    with pytest.raises(Corrupt, match=older.manifest.snapshot_id):
+        begin(root)
+    begin(root, snapshot_id=older.manifest.snapshot_id)
+    assert set(rows_in(DISK, root)) == {("t", "a")}
+
+
+def test_data_of_two_clusters_are_refused(cluster: Cluster, tmp_path: Path) -> None:
+    root = backup(cluster, tmp_path / "new", "store")
+    other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
+    other.put("x", 1)
+    other.snapshot()
+    copy_tree(DISK, other.paths.snapshots, f"{root}/raft/snapshots")
+    with pytest.raises(WrongHistory):
+        begin(root)
+
+
+def test_a_members_state_is_refused_and_goes_on_with_new_timeline(cluster: Cluster) -> None:
+    member = Paths(cluster.root)
+    newest = load_newest(DISK, member.store)
+    assert newest is not None
+    others = empty_base("n2", "h2", b"2" * 16, T0, b"c" * 16, 1, 1).configuration.members
+    of_two = newest._replace(configuration=newest.configuration.with_member(others[0]))
+    write_manifest(DISK, member.store, of_two)
+    with pytest.raises(RefusedByState, match="--new-timeline"):
+        begin(cluster.root)
+    set_mark(cluster, cluster.log.last.index)
+    report = begin(cluster.root, new_timeline=True)
+    assert "may be lost" in report.text
+    assert set(rows_in(DISK, cluster.root)) == {("t", "a"), ("t", "b"), ("t", "tail")}
+    assert report.base.configuration.voters == ("n9",)
+
+
+def set_mark(cluster: Cluster, index: int) -> None:
+    point = cluster.log.last
+    mark = SyncMark(1, 64, index, point.term, point.chain, 0, 0)
+    path = cluster.paths.sync_mark
+    TwoSlotFile(DISK, path, node_files.encode_mark_slot, node_files.decode_mark).create(mark)
+
+
+def test_new_timeline_refuses_where_the_log_lost_what_was_synced(cluster: Cluster) -> None:
+    set_mark(cluster, cluster.log.last.index + 1)
+    with pytest.raises(Corrupt, match="synced up to"):
+        begin(cluster.root, new_timeline=True)
+
+
+def test_a_living_cluster_is_in_the_way(cluster: Cluster, tmp_path: Path) -> None:
+    alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
+    env = make_env(DISK, peers=Peers({"h2:7878": alive}))
+    root = backup(cluster, tmp_path / "new", "store")
+    for place in (root, str(tmp_path / "empty")):
+        with pytest.raises(InUse, match="n2 at h2:7878"):
+            begin(place, env, peers={"n2": "h2:7878"})
+        assert not DISK.exists(Paths(place).vote)
+
+
+def test_no_empty_cluster_begins_beside_a_member_that_nobody_leads(cluster: Cluster, tmp_path: Path) -> None:
+    """Bug: only a peer that serves was an obstacle. On an empty disk beside the last member of a lost
+    majority, a second cluster began, and the third node joined it."""
+    stuck = {"cluster_id": cluster.manifest.history.cluster_id, "serves": False, "vote": True, "data": None}
+    waiting = {"cluster_id": b"", "serves": False, "vote": False, "data": None}
+    env = make_env(DISK, peers=Peers({"h1:7878": stuck, "h2:7878": waiting}))
+    empty = str(tmp_path / "empty")
+    with pytest.raises(RefusedByState, match="n1 votes in") as refused:
+        begin(empty, env, peers={"n1": "h1:7878", "n2": "h2:7878"})
+    assert "/health" in str(refused.value.remedy)
+    assert not DISK.exists(Paths(empty).vote)
+    assert begin(empty, env, peers={"n2": "h2:7878"}).outcome is InitOutcome.CREATED
+
+
+def test_no_empty_cluster_begins_beside_a_peer_with_data(cluster: Cluster, tmp_path: Path) -> None:
+    """Bug: a peer with an unpacked backup and no vote joined the empty cluster, and set its data aside."""
+    holding = {"cluster_id": b"", "serves": False, "vote": False, "data": ["1-0000000000000001", 9, b"", 1]}
+    env = make_env(DISK, peers=Peers({"h1:7878": holding}))
+    empty = str(tmp_path / "empty")
+    with pytest.raises(RefusedByState, match="n1 has data"):
+        begin(empty, env, peers={"n1": "h1:7878"})
+    assert not DISK.exists(Paths(empty).vote)
+    root = backup(cluster, tmp_path / "new", "store")
+    assert begin(root, env, peers={"n1": "h1:7878"}).outcome is InitOutcome.ADOPTED
+
+
+def test_every_crash_point_of_an_adoption_leaves_data_that_can_be_adopted() -> None:
+    model = SimDisk()
+    cluster = Cluster.fresh(model, "/world", 1)
+    cluster.put("a", 1)
+    cluster.snapshot()
+    root = "/new"
+    copy_tree(model, cluster.paths.store, f"{root}/store")
+    copy_tree(model, cluster.paths.snapshots, f"{root}/raft/snapshots")
+    for path in ("/", root, f"{root}/store", f"{root}/raft", f"{root}/raft/snapshots"):
+        model.sync_dir(path)
+    for name in model.list(f"{root}/raft/snapshots"):
+        model.sync_dir(f"{root}/raft/snapshots/{name}")
+    env = make_env(model)
+    crashes = 0
+    for step in range(0, 200, 2):
+        disk = model.fork()
+        disk.crash_at = disk.operations + step
+        try:
+            run_adopt(disk, root, env)
+        except SimCrash:
+            crashes += 1
+            disk = disk.crash(random.Random(step))
+        disk.crash_at = None
+        swap.finish_or_undo(disk, root)
+        if not disk.exists(Paths(root).vote):
+            run_adopt(disk, root, env)
+        assert {key for _, key in rows_in(disk, root)} == {"a"}
+        identity = node_files.decode_identity(disk.open(Paths(root).identity).pread(4096, 0), "identity")
+        base = load_newest(disk, Paths(root).store)
+        assert base is not None and identity.timeline == base.history.timeline
+        assert len(base.history.records) == 2
+    assert 20 < crashes < 100
+
+
+def run_adopt(disk: SimDisk, root: str, env: Env) -> None:
+    adopt(replace(env, disk=disk), Paths(root), SoleVoter("n9", "h9:7878", SEGMENT_BYTES), Fork("test"))
+
+
+def test_every_crash_point_of_a_formation_leaves_no_member_or_a_whole_one() -> None:
+    model = SimDisk()
+    model.make_dirs("/n1")
+    paths = Paths("/n1")
+    base = empty_base("n1", "h1", b"s" * 16, T0, b"c" * 16, 1, 1024)
+    formed = set()
+    for number in range(240):
+        disk = model.fork()
+        disk.crash_at = disk.operations + number // 4
+        try:
+            write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+        except SimCrash:
+            disk = disk.crash(random.Random(number))
+        disk.crash_at = None
+        formed.add(disk.exists(paths.vote))
+        if not disk.exists(paths.vote):
+            found = look(disk, paths)
+            assert found.data is None and not found.foreign, "the next start forms a cluster too"
+            write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+        assert load_newest(disk, paths.store) == base
+        for decode, path in (
+            (node_files.decode_vote, paths.vote),
+            (node_files.decode_mark, paths.sync_mark),
+            (node_files.decode_identity, paths.identity),
+        ):
+            decode(disk.open(path).pread(1 << 20, 0), path)
+        assert len(disk.list(paths.wal)) == 1
+    assert formed == {True, False}
+
+
+def test_a_new_member_costs_few_syncs() -> None:
+    """Bug: a new store synced a directory for each file, and most of the time of `neumann.open` was that."""
+    disk = SimDisk()
+    disk.make_dirs("/n1")
+    disk.record = []
+    base = empty_base("n1", "h1", b"s" * 16, T0, b"c" * 16, 1, 1024)
+    write_member(disk, Paths("/n1"), base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+    assert sum(isinstance(change.does, ContentSync | NamesSync) for change in disk.record) <= 16
+
+
+def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> None:
+    """Bug: a start of a new cluster crashed after it had published its empty snapshot. The next start, of
+    another cluster, kept that snapshot. After a crash of that one too, the node refused to start, because its
+    directory was of two clusters."""
+    disk = SimDisk()
+    disk.make_dirs("/n1")
+    paths = Paths("/n1")
+    first, second = (empty_base("n1", "h1", b"s" * 16, T0, id * 16, 1, 1024) for id in (b"a", b"b"))
+    for base in (first, second, first):
+        write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+        assert open_published(disk, f"{paths.snapshots}/{base.snapshot_id}") == base
+        disk.unlink(paths.vote)
+        found = look(disk, paths)
+        assert found.history is None and found.data is None
+    write_manifest(disk, paths.store, second)
+    assert look(disk, paths).data is None
+
+
+def test_advice_that_is_typed_too_late_is_refused(cluster: Cluster) -> None:
+    end = cluster.log.last.index
+    set_mark(cluster, end)
+    with pytest.raises(RefusedByState, match=f"ends at {end}, and ended at {end - 1} when"):
+        begin(cluster.root, new_timeline=True, if_log_end=end - 1)
+    with pytest.raises(RefusedByState, match="ended at 0 when"):
+        begin(cluster.root, new_timeline=True, if_log_end=0)
+    assert begin(cluster.root, new_timeline=True, if_log_end=end).outcome is InitOutcome.ADOPTED
+
+
+def test_new_timeline_takes_the_published_copy_of_a_damaged_manifest(cluster: Cluster) -> None:
+    """Bug: it began with an older snapshot, to which the log did not reach back, and was refused."""
+    set_mark(cluster, cluster.log.last.index)
+    for path in Path(cluster.paths.store).glob("*.manifest"):
+        path.write_bytes(path.read_bytes()[:-1])
+    assert "3 rows" in begin(cluster.root, new_timeline=True).text
+
+
+def test_all_of_its_refusals_have_an_exit_code(tmp_path: Path) -> None:
+    with pytest.raises(NeumannError) as refused:
+        begin(str(tmp_path / "x"), new_timeline=True)
+    assert refused.value.exit_code == 9
+
+
+def test_the_advice_for_members_that_all_lost_their_votes_keeps_the_log(cluster: Cluster) -> None:
+    set_mark(cluster, cluster.log.last.index)
+    DISK.unlink(cluster.paths.vote)
+    on_disk = look(DISK, cluster.paths)
+    assert on_disk.vote and on_disk.end[1] == cluster.log.last.index
+    begin(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
+    assert ("t", "tail") in rows_in(DISK, cluster.root)

@@ -1,0 +1,154 @@
+"""Only a peer at whose address nothing reacts counts as down. Bug: so did one whose TLS handshake failed."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+
+import pytest
+
+from neumann.cli.certificates import create_certificates
+from neumann.config import SecurityConfig
+from neumann.env.net import RealNet
+from neumann.env.tls import tls_of
+from neumann.errors import BackPressure, BadInput, InUse, RefusedByState
+from neumann.format import rpc
+from neumann.node.rejoin import request_consent_offline
+from neumann.restore import execute
+from neumann.restore.init_cluster import InitRequest, init_cluster
+from neumann.runtime import real_env
+from neumann.server.listener import Listener
+from neumann.server.rpc import RpcServer
+from tests.support.nodes import cluster, config_of, one_node
+from tests.support.ports import free_ports
+
+
+@pytest.fixture(scope="module")
+def tls(tmp_path_factory):
+    """Makes the TLS settings of a node from a mode, the authority of its certificate, and the trusted one."""
+    root = tmp_path_factory.mktemp("authorities")
+    for name in "ab":
+        create_certificates(str(root / name), ["n1=127.0.0.1"])
+    (root / "both").mkdir()
+    (root / "both/ca.pem").write_text("".join((root / name / "ca.pem").read_text() for name in "ab"))
+
+    def make(mode, own="a", trusted="a"):
+        files = {"tls_cert_file": f"{root}/{own}/n1.pem", "tls_key_file": f"{root}/{own}/n1.key"}
+        return tls_of(SecurityConfig(tls=mode, tls_ca_file=f"{root}/{trusted}/ca.pem", **files))
+
+    return make
+
+
+async def replies_of(address, tls=None):
+    net = RealNet(tls)
+    try:
+        return await execute.query_peers(net, {"n1": address}, b"another cluster")
+    finally:
+        await net.close()
+
+
+@asynccontextmanager
+async def listening(address, protocol, tls):
+    listener = Listener(protocol, tls, 16)
+    await listener.open(address)
+    try:
+        yield
+    finally:
+        listener.close()
+
+
+@pytest.mark.parametrize(
+    ("server", "client"),
+    [
+        (("require",), ("require", "b", "b")),
+        (("require",), ("require", "b", "both")),
+        (("require",), ("prefer", "b", "b")),
+        (("require",), ("off",)),
+        (("off",), ("require",)),
+    ],
+    ids=["its certificate", "our certificate", "prefer", "it needs TLS", "it has no TLS"],
+)
+async def test_a_tls_mismatch_blocks_a_restore(tmp_path, tls, server, client):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with one_node(config_of(tmp_path)) as node:
+        served = RpcServer(node)
+        served.access.tls.use(tls(*server).now)
+        await served.listen(address)
+        try:
+            matching, replies = (
+                await replies_of(address, tls(*server)),
+                await replies_of(address, tls(*client)),
+            )
+        finally:
+            await served.close()
+    assert not matching.silent and not matching.denying
+    with pytest.raises(InUse):
+        replies.refuse_if_serving(b"")
+
+
+def response(error, result):
+    return rpc.pack((rpc.ANSWER, 1, error and rpc.error_to_wire(error), result))
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"HTTP/1.1 400 Bad Request\r\n\r\n",
+        b"\xc6\x00\x00\x10\x00 an incomplete message",
+        rpc.pack({"a": 1}),
+        response(None, 7),
+        response(None, {"cluster_id": b""}),
+        response(BadInput("unknown method"), None),
+        response(BackPressure("busy"), None),
+    ],
+)
+async def test_an_invalid_response_blocks_a_restore(tls, reply, monkeypatch):
+    class Other(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.transport = transport
+
+        def data_received(self, data):
+            self.transport.write(reply)
+
+    if b"incomplete" in reply:
+        monkeypatch.setattr(execute, "_ASK_TIMEOUT_S", 1.0)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with listening(address, Other, tls("off")):
+        replies = await replies_of(address)
+    with pytest.raises(InUse):
+        replies.refuse_if_serving(b"")
+
+
+@pytest.mark.parametrize("mode", ["off", "require"])
+async def test_a_closed_port_and_a_suspended_process_are_silent(tls, mode, monkeypatch):
+    monkeypatch.setattr(execute, "_ASK_TIMEOUT_S", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as never_accepts:
+        for port in (free_ports(1)[0], never_accepts.getsockname()[1]):
+            replies = await replies_of(f"127.0.0.1:{port}", tls(mode))
+            assert (replies.silent, replies.denying) == (("n1",), ())
+
+
+async def test_a_stopped_member_keeps_its_state_if_it_cannot_talk_to_its_running_peers(tmp_path, tls):
+    """Bug: it concluded that the whole cluster was stopped, and needed no consent."""
+    async with cluster(tmp_path) as running:
+        await running[0].stop()
+        config, env = running[0].node.config, real_env(tls("require"))
+        try:
+            with pytest.raises(RefusedByState):
+                await request_consent_offline(env, config)
+        finally:
+            await env.net.close()
+            await env.jobs.close()
+
+
+async def test_no_empty_cluster_is_created_beside_a_peer_with_other_tls_settings(tmp_path, tls):
+    async with one_node(config_of(tmp_path)) as node:
+        env, peers = real_env(tls("require")), {"n1": node.config.node.listen}
+        try:
+            with pytest.raises(InUse):
+                await init_cluster(env, InitRequest(str(tmp_path / "n2"), "n2", "127.0.0.1:1", peers))
+        finally:
+            await env.net.close()
+            await env.jobs.close()
+    assert not (tmp_path / "n2/raft").exists()

@@ -1,0 +1,1 @@
+"""Harnesses that several packages of tests, the campaigns and the benchmarks share."""

@@ -1,0 +1,119 @@
+"""Applications that embed a store, as real processes."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.support.pages import DOCS, blocks
+from tests.support.ports import free_ports
+
+_APP = """
+import json, sys
+import neumann.sync
+from neumann.errors import NeumannError
+
+def report(run):
+    try:
+        print(json.dumps({"result": run()}), flush=True)
+    except NeumannError as error:
+        print(json.dumps({"error": error.code, "text": str(error)}), flush=True)
+
+def start():
+    global db
+    db = neumann.sync.open(sys.argv[1], **json.loads(sys.argv[2])).__enter__()
+
+report(start)
+for line in sys.stdin:
+    report(lambda: eval(line))
+"""
+
+
+class App:
+    """A program with an open store `db`, which evaluates expressions. It never closes the store itself."""
+
+    def __init__(self, data, *, before="", **settings):
+        command = [sys.executable, "-c", before + _APP, str(data), json.dumps(settings, default=str)]
+        self.data = Path(data)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.communicate()
+
+    def reply(self):
+        return json.loads(self.process.stdout.readline())
+
+    def opened(self):
+        assert self.reply() == {"result": None}
+        return self
+
+    def send(self, expression):
+        self.process.stdin.write(f"{expression}\n")
+        self.process.stdin.flush()
+
+    def __call__(self, expression):
+        self.send(expression)
+        reply = self.reply()
+        assert "error" not in reply, reply
+        return reply["result"]
+
+
+def cluster_settings(*names):
+    """Node id -> the settings of that member."""
+    peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
+    return {name: {"node_id": name, "listen": peers[name], "peers": peers} for name in names}
+
+
+def run_readme_cluster(python, root, repository):
+    """Run the first example of the README three times at once, on loopback. Returns what each one printed.
+
+    Each waits for the others before it closes the store, as a service would stay up."""
+    program = next(blocks(DOCS.parent / "README.md")).text.replace("s3://backups/app", str(repository))
+    for number, port in enumerate(free_ports(3), 1):
+        program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
+    assert "10.0.0" not in program
+    program = program.replace(".value)\n", ".value, flush=True)\n        input()\n")
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for name in "abc":
+            (root / name).mkdir()
+            command = [python, "-I", "-c", program.replace('ME = "a"', f'ME = "{name}"')]
+            options = {"cwd": root / name, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            processes.append(stack.enter_context(subprocess.Popen(command, text=True, **options)))
+        printed = [process.stdout.readline() for process in processes]
+        for process in processes:
+            process.communicate("\n")
+            assert process.returncode == 0
+    return printed
+
+
+def node_pid(data):
+    """The process that last locked the directory; 0 while it is writing its id."""
+    return int((Path(data) / "lock").read_text() or 0)
+
+
+def is_running(data):
+    """Whether a node process exists for this directory."""
+    with contextlib.suppress(FileNotFoundError), open(Path(data) / ".run/node.lock") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def until(condition, what, timeout_s=60):
+    deadline = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.02)
+    return result

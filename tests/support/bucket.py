@@ -1,0 +1,142 @@
+"""An S3 server that serves a directory, delays each request, and counts. Moto is too slow for thousands of
+objects. It has no multipart uploads, so it serves everything except taking a backup."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from tests.support.remotes import BUCKET, Store
+
+LOCATION = f"s3://{BUCKET}"
+_PAGE = 1000
+
+
+class Bucket(ThreadingHTTPServer):
+    """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once."""
+
+    daemon_threads, request_queue_size = True, 64
+
+    def __init__(self, root: Path, latency_s: float) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.root, self.latency_s = root, latency_s
+        self.environ = Store(self.server_port).environ
+        self.cold: set[str] = set()
+        self.lock = threading.Lock()
+        self.downloads: Counter[str] = Counter()
+        self.requests = self.open = self.peak = 0
+        self._listed: dict[str, tuple[int, list[str]]] = {}
+
+    def reset(self) -> None:
+        self.downloads.clear()
+        self.requests = self.peak = 0
+
+    def listing(self, query: dict[str, str]) -> bytes:
+        """ListObjectsV2 of one directory."""
+        prefix, limit = query.get("prefix", ""), min(_PAGE, int(query.get("max-keys", _PAGE)))
+        after = query.get("continuation-token") or query.get("start-after", "")
+        keys = [
+            key
+            for key in self._keys(prefix[: prefix.rfind("/") + 1])
+            if key > after and key.startswith(prefix)
+        ]
+        parts = [self._describe(key) for key in keys[:limit]]
+        parts.append(
+            f"<KeyCount>{len(parts)}</KeyCount><IsTruncated>{str(len(keys) > limit).lower()}</IsTruncated>"
+        )
+        if len(keys) > limit:
+            parts.append(f"<NextContinuationToken>{keys[limit - 1]}</NextContinuationToken>")
+        return f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
+
+    def _keys(self, directory: str) -> list[str]:
+        path = self.root / directory
+        if not path.is_dir():
+            return []
+        changed_ns = path.stat().st_mtime_ns
+        if self._listed.get(directory, (0,))[0] != changed_ns or time.time_ns() - changed_ns < 10**9:
+            names = (entry.name + "/" * entry.is_dir() for entry in os.scandir(path))
+            self._listed[directory] = changed_ns, sorted(directory + name for name in names)
+        return self._listed[directory][1]
+
+    def _describe(self, key: str) -> str:
+        if key.endswith("/"):
+            return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
+        size, tier = os.path.getsize(f"{self.root}/{key}"), "GLACIER" if key in self.cold else "STANDARD"
+        return f"<Contents><Key>{key}</Key><Size>{size}</Size><StorageClass>{tier}</StorageClass></Contents>"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+    server: Bucket
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Quiet."""
+
+    def _handle(self) -> None:
+        bucket, url = self.server, urlsplit(self.path)
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        with bucket.lock:
+            bucket.requests, bucket.open = bucket.requests + 1, bucket.open + 1
+            bucket.peak = max(bucket.peak, bucket.open)
+        time.sleep(bucket.latency_s)
+        with bucket.lock:
+            bucket.open -= 1
+            key = unquote(url.path).removeprefix(f"/{BUCKET}").lstrip("/")
+            status, headers, data = self._respond(key, dict(parse_qsl(url.query)), body)
+        self.send_response(status)
+        for name, value in {**headers, "Content-Length": str(len(data))}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(data if self.command != "HEAD" else b"")
+
+    do_GET = do_HEAD = do_PUT = do_DELETE = _handle
+
+    def _respond(self, key: str, query: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
+        bucket, path = self.server, self.server.root / key
+        if not key:
+            return 200, {}, bucket.listing(query)
+        if self.command == "DELETE":
+            path.unlink(missing_ok=True)
+            return 204, {}, b""
+        if self.command == "PUT":
+            if "If-None-Match" in self.headers and path.exists():
+                return _error(412, "PreconditionFailed")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(body)
+            return 200, {}, b""
+        if not path.is_file():
+            return _error(404, "NoSuchKey")
+        data = path.read_bytes()
+        headers = {"ETag": f'"{hashlib.md5(data).hexdigest()}"'}
+        if self.command == "HEAD":
+            return 200, headers | ({"x-amz-storage-class": "GLACIER"} if key in bucket.cold else {}), data
+        bucket.downloads[key] += 1
+        if key in bucket.cold:
+            return _error(403, "InvalidObjectState")
+        if "Range" not in self.headers:
+            return 200, headers, data
+        first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+        return 206, headers, data[first : last + 1]
+
+
+def _error(status: int, code: str) -> tuple[int, dict[str, str], bytes]:
+    return status, {}, f"<Error><Code>{code}</Code></Error>".encode()
+
+
+@contextlib.contextmanager
+def serving(root: Path, latency_s: float = 0.0) -> Iterator[Bucket]:
+    """The directory as the bucket at LOCATION."""
+    with Bucket(root, latency_s) as bucket:
+        threading.Thread(target=bucket.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield bucket
+        finally:
+            bucket.shutdown()

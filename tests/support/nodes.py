@@ -1,0 +1,163 @@
+"""Real nodes in this process, with real disks and sockets, in the directories of the test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from neumann.config import (
+    Config,
+    NodeConfig,
+    RaftConfig,
+    SnapshotConfig,
+    StoreConfig,
+    WalConfig,
+)
+from neumann.env import Env
+from neumann.format.command import encode_put, pack_value
+from neumann.node.node import Node
+from neumann.replica.replica import Replica
+from neumann.runtime import real_env
+from neumann.server import rpc
+from tests.support.ports import free_ports
+
+TIMEOUT_S = 20.0
+
+
+def config_of(root: Path, node_id: str = "n1", peers: dict[str, str] | None = None, **wal: Any) -> Config:
+    """The configuration of one node: short timeouts, and no minimum of free disk space."""
+    return Config(
+        node=NodeConfig(
+            id=node_id,
+            data_dir=str(root / node_id),
+            listen=(peers or {}).get(node_id) or f"127.0.0.1:{free_ports(1)[0]}",
+            admin_listen="127.0.0.1:1",
+            peers=peers or {},
+        ),
+        raft=RaftConfig(heartbeat_ms=20, election_timeout_ms=150),
+        wal=replace(WalConfig(segment_bytes_max=256 * 1024), **wal),
+        snapshot=SnapshotConfig(publish_interval_s=0.0),
+        store=StoreConfig(disk_free_bytes_min=0),
+    )
+
+
+def configs_of(root: Path, count: int) -> list[Config]:
+    """The configurations of nodes n1..nN, which are each other's peers."""
+    peers = {f"n{i}": f"127.0.0.1:{port}" for i, port in enumerate(free_ports(count), 1)}
+    return [config_of(root, node_id, peers) for node_id in peers]
+
+
+class Running:
+    """A node and its RPC server."""
+
+    def __init__(self, node: Node, server: rpc.RpcServer) -> None:
+        self.node = node
+        self.server = server
+
+    async def stop(self) -> None:
+        """Stop as the program does."""
+        await self.server.close()
+        await self.node.stop()
+
+
+async def start(config: Config, env: Env | None = None) -> Running:
+    """Start a node and its RPC server."""
+    node = await Node.start(config, env or real_env(), bootstrap=True)
+    return Running(node, await rpc.serve(node, config.node.listen))
+
+
+@asynccontextmanager
+async def one_node(config: Config, env: Env | None = None) -> AsyncIterator[Node]:
+    """A single node that leads."""
+    running = await start(config, env)
+    try:
+        await until(lambda: leads(running.node), "it leads")
+        yield running.node
+    finally:
+        await running.stop()
+
+
+@asynccontextmanager
+async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
+    """A formed cluster. Nodes that still run at the end are stopped."""
+    running = [await start(config) for config in configs_of(root, count)]
+    try:
+        await until(lambda: is_formed(running), f"{count} voters")
+        yield running
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+
+
+def leads(node: Node) -> bool:
+    """Whether the node leads and takes writes."""
+    return node.replica is not None and node.replica.leads
+
+
+def is_formed(running: list[Running]) -> bool:
+    """Whether one node leads and all of them vote."""
+    leading = [one.node.replica for one in running if leads(one.node)]
+    return any(m is not None and len(m.raft.configuration.voters) == len(running) for m in leading)
+
+
+async def until(holds: Callable[[], bool], what: str) -> None:
+    """Wait until the condition holds."""
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            while not holds():
+                await asyncio.sleep(0.005)
+    except TimeoutError:
+        raise AssertionError(f"not within {TIMEOUT_S:g} s: {what}") from None
+
+
+async def rounds(replica: Replica, count: int = 3) -> None:
+    """Wait until this leader has looked so many times for what is due, and did it."""
+    check, done = replica.duties.check, 0
+
+    def counted(*, ticked: bool = False) -> None:
+        nonlocal done
+        check(ticked=ticked)
+        done += ticked
+
+    replica.duties.check = counted  # type: ignore[method-assign]
+    try:
+        await until(lambda: done >= count, f"{count} rounds of a leader's duties")
+    finally:
+        del replica.duties.check
+
+
+def put(key: str, value: object = 0, table: str = "t") -> bytes:
+    """The command that writes one row."""
+    return encode_put(table, key, pack_value(value))
+
+
+async def write_rows(node: Node, keys: range, value: object = 0) -> None:
+    """Write one row for each number, with the number as its key."""
+    await asyncio.gather(*(node.write(put(f"{key:05d}", value)) for key in keys))
+
+
+async def keys_of(node: Node, table: str = "t") -> list[str]:
+    """All keys, read page by page."""
+    keys: list[str] = []
+    start_at = ""
+    while True:
+        page = await node.scan(table, start=start_at)
+        keys += [row[0] for row in page.rows]
+        if not page.cursor:
+            return keys
+        start_at = page.cursor
+
+
+@contextmanager
+def unhandled_errors() -> Iterator[list[dict[str, Any]]]:
+    """Collect the errors that reach the event loop unhandled."""
+    loop = asyncio.get_running_loop()
+    told: list[dict[str, Any]] = []
+    loop.set_exception_handler(lambda _, context: told.append(context))
+    try:
+        yield told
+    finally:
+        loop.set_exception_handler(None)

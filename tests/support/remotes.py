@@ -1,0 +1,206 @@
+"""Other hosts and object stores for tests: a real sshd and a real S3 server, on loopback.
+
+Each has its own keys, ports and directories, and ends with its context manager.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import botocore.exceptions
+import botocore.session
+
+from tests.support import programs
+from tests.support.ports import free_ports
+
+ALIAS = "backup"
+BUCKET = "backups"
+_START_S = 30.0
+
+
+@dataclass(frozen=True)
+class SshHost:
+    """An sshd. `ssh -F config backup` reaches it as this user, with this machine's file system."""
+
+    config: Path
+    port: int
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """The environment with which our programs use that configuration."""
+        return {"NEUMANN_SSH": f"ssh -F {self.config}"}
+
+    def run(self, command: str) -> bool:
+        """Run a command there; returns whether it exits with 0. (It has its own mounts.)"""
+        return not subprocess.run(
+            ["ssh", "-F", str(self.config), ALIAS, command], capture_output=True
+        ).returncode
+
+
+@contextlib.contextmanager
+def ssh_host(root: Path) -> Iterator[SshHost]:
+    """An sshd with its own keys; its files are in `root`."""
+    programs.require("ssh", "sshd", "ssh-keygen")
+    (port,) = free_ports(1)
+    for name in ("host", "user"):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(root / name)], check=True)
+    shutil.copy(root / "user.pub", root / "authorized_keys")
+    public = " ".join((root / "host.pub").read_text().split()[:2])
+    (root / "known_hosts").write_text(f"[127.0.0.1]:{port} {public}\n")
+    (root / "sshd_config").write_text(
+        f"Port {port}\nListenAddress 127.0.0.1\nHostKey {root}/host\n"
+        f"AuthorizedKeysFile {root}/authorized_keys\n"
+        "StrictModes no\nUsePAM no\nPidFile none\nPermitRootLogin prohibit-password\nLogLevel ERROR\n"
+        "PasswordAuthentication no\nMaxStartups 100\nSubsystem sftp internal-sftp\n"
+    )
+    (root / "ssh_config").write_text(
+        f"Host {ALIAS}\n  HostName 127.0.0.1\n  Port {port}\n  User {getpass.getuser()}\n"
+        f"  IdentityFile {root}/user\n  IdentitiesOnly yes\n  UserKnownHostsFile {root}/known_hosts\n"
+        "  StrictHostKeyChecking yes\n  LogLevel ERROR\n"
+    )
+    sshd = shutil.which("sshd", path="/usr/sbin:/usr/bin:/sbin")
+    command = f"exec {sshd} -D -e -f {root}/sshd_config"
+    if os.geteuid() == 0:  # it needs /run/sshd, which is made in its own mount namespace
+        command = f"mount -t tmpfs none /run && mkdir -m 755 /run/sshd && {command}"
+        arguments = ["unshare", "-m", "sh", "-c", command]
+    else:
+        arguments = ["sh", "-c", command]
+    with open(root / "sshd.log", "wb") as log:
+        process = subprocess.Popen(arguments, stderr=log)
+    try:
+        _wait_for(port, process)
+        yield SshHost(root / "ssh_config", port)
+    finally:
+        process.terminate()
+        process.wait()
+
+
+@dataclass(frozen=True)
+class Store:
+    """An S3 server with one empty bucket."""
+
+    port: int
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """The environment with which our programs and `aws_command` use it."""
+        return {
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}",
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "test",
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+
+def aws_command() -> list[str]:
+    """The start of an `aws` command for the store in the environment. The `aws` of Debian 12 ignores
+    AWS_ENDPOINT_URL, and would talk to Amazon."""
+    return ["aws", "--endpoint-url", os.environ["AWS_ENDPOINT_URL"]]
+
+
+@contextlib.contextmanager
+def store() -> Iterator[Store]:
+    """A moto_server. Its content is lost when it ends."""
+    (port,) = free_ports(1)
+    server = Path(sys.executable).parent / "moto_server"
+    process = subprocess.Popen(
+        [str(server), "-H", "127.0.0.1", "-p", str(port)],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    try:
+        _wait_for(port, process)
+        request = urllib.request.Request(f"http://127.0.0.1:{port}/{BUCKET}", method="PUT")
+        urllib.request.urlopen(request).close()
+        yield Store(port)
+    finally:
+        process.kill()
+        process.wait()
+
+
+@dataclass(frozen=True)
+class Minio(Store):
+    """A MinIO server. Unlike moto, it checks signatures and policies. Its bucket has Object Lock."""
+
+    @property
+    def environ(self) -> dict[str, str]:
+        return {**super().environ, "AWS_SECRET_ACCESS_KEY": "test-secret"}
+
+    def client(self, service: str = "s3") -> Any:
+        """A botocore client with the server's root credentials."""
+        return botocore.session.Session().create_client(
+            service,
+            endpoint_url=self.environ["AWS_ENDPOINT_URL"],
+            region_name=self.environ["AWS_DEFAULT_REGION"],
+            aws_access_key_id=self.environ["AWS_ACCESS_KEY_ID"],
+            aws_secret_access_key=self.environ["AWS_SECRET_ACCESS_KEY"],
+        )
+
+    def limited_to(self, policy: str) -> dict[str, str]:
+        """An environment with temporary credentials that have only what an IAM policy allows."""
+        role = {"RoleArn": "arn:aws:iam::000000000000:role/test", "RoleSessionName": "test"}
+        given = self.client("sts").assume_role(**role, Policy=policy)["Credentials"]
+        return self.environ | {
+            "AWS_ACCESS_KEY_ID": given["AccessKeyId"],
+            "AWS_SECRET_ACCESS_KEY": given["SecretAccessKey"],
+            "AWS_SESSION_TOKEN": given["SessionToken"],
+        }
+
+
+@contextlib.contextmanager
+def minio(root: Path) -> Iterator[Minio]:
+    """A MinIO server with its files in `root`. `provide_minio` in scripts/_packages.sh installs it."""
+    installed = Path(__file__).resolve().parents[2] / ".cache/minio/bin/minio"
+    program = str(installed) if installed.exists() else "minio"
+    programs.require(program)
+    server = Minio(*free_ports(1))
+    environ = {
+        "HOME": str(root),
+        "MINIO_ROOT_USER": server.environ["AWS_ACCESS_KEY_ID"],
+        "MINIO_ROOT_PASSWORD": server.environ["AWS_SECRET_ACCESS_KEY"],
+        "MINIO_BROWSER": "off",
+        "MINIO_UPDATE": "off",  # else it asks its maker for a newer release
+        "PATH": os.environ["PATH"],
+    }
+    with open(root / "minio.log", "wb") as log:
+        command = [program, "server", "--address", f"127.0.0.1:{server.port}", str(root / "data")]
+        process = subprocess.Popen(command, env=environ, stdout=log, stderr=log)
+    try:
+        _wait_for(server.port, process)
+        deadline = time.monotonic() + _START_S
+        while True:
+            try:
+                server.client().create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
+                break
+            except botocore.exceptions.ClientError:  # it listens before it is initialized
+                if time.monotonic() > deadline:
+                    raise
+        yield server
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _wait_for(port: int, process: subprocess.Popen[bytes]) -> None:
+    deadline = time.monotonic() + _START_S
+    while True:
+        try:
+            socket.create_connection(("127.0.0.1", port), 1.0).close()
+            return
+        except OSError:
+            assert process.poll() is None, f"{process.args!r} ended with {process.returncode}"
+            assert time.monotonic() < deadline, f"nothing listens on {port} after {_START_S} s"
+            time.sleep(0.05)

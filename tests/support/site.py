@@ -1,0 +1,202 @@
+"""Simulates the machines of a manual page, and runs the page's commands on them.
+
+Each machine is a directory, `<root>/<machine>/`. `Site.adapted` moves every absolute path of a command into
+it. `systemctl` starts and stops the machine's process. bash runs everything else unchanged.
+
+A console block has lines such as `n1 n2$ command`, each followed by its output. `...` matches any text, and
+a word with a digit matches any word. Where the output is an error message, the command must fail.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.support.cluster import BIN, Cluster, Member, Sections, run
+from tests.support.pages import Block, blocks
+
+NODES, NEW_NODES, BACKUP = ("n1", "n2", "n3"), ("m1", "m2", "m3"), "backup"
+_ABSOLUTE = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")  # a path from the root, and not the rest of one
+_PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
+_SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
+_READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
+_FAILS = re.compile(r"DOWN |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
+_UNITS = {"B", "KB", "MB", "GB", "s"}
+
+
+class Typed(NamedTuple):
+    """A command of a page, the machines it is typed on, and what the page says that it prints."""
+
+    machines: tuple[str, ...]
+    command: str
+    printed: str
+
+
+def dialogue(block: Block) -> list[Typed]:
+    """The commands of a console block, in order."""
+    before, *parts = _PROMPT.split(block.text)
+    assert not before, f"line {block.line}: a console block begins with a command"
+    found = []
+    for machines, text in zip(parts[::2], parts[1::2], strict=True):
+        command = re.match(r"(?:.*\\\n)*.*\n", text)
+        assert command is not None
+        found.append(Typed(tuple(machines.split()), command[0], text[command.end() :]))
+    return found
+
+
+def pattern(printed: str) -> re.Pattern[str]:
+    """What matches the output that a page prints."""
+    if printed.endswith(" ...\n"):  # and all lines behind it
+        printed = f"{printed}...\n"
+    return re.compile("".join(map(_line_pattern, printed.splitlines())))
+
+
+def _line_pattern(line: str) -> str:
+    if line == "...":
+        return r"(?:.*\n)*"
+    words = [
+        ".*"
+        if word == "..."
+        else r"\S+"
+        if word.strip("(),;") in _UNITS or re.search(r"\d", word)
+        else re.escape(word)
+        for word in re.split(r"\s+|(?<=\.\.\.)|(?=\.\.\.)", line)
+    ]
+    return " *" + r"\s*".join(words) + r" *\n"
+
+
+class Site:
+    """The machines of a page. Every node is configured with `sections`."""
+
+    def __init__(self, root: Path, page: Path, sections: Sections) -> None:
+        self.root, self.page = root, page
+        self.replaced: dict[str, str] = {}
+        """Words of the page that are others here, such as the time of the accident."""
+        self.environ: dict[str, str] = {}
+        self.wrong: list[str] = []
+        """What printed something else than the page says: all of it, because one run takes long."""
+        self.repository = root / "backup/backups/neumann"
+        own = {section: keys for section, keys in sections.items() if section != "node"}
+        self.cluster = Cluster(root, NODES, own)
+        self.new_cluster = Cluster(root, NEW_NODES, own)
+        self.fourth = Member("n4", root)
+        peers = {member.id: member.address for member in (*self.cluster.members, self.fourth)}
+        self.fourth.write_config(peers, own)
+        for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
+            (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
+        (root / "offsite").mkdir()
+        (root / "bin").mkdir()
+
+    def program(self, name: str, script: str) -> None:
+        """Put a program first in PATH."""
+        (self.root / "bin" / name).write_text(f"#!/bin/bash\n{script}\n")
+        (self.root / "bin" / name).chmod(0o755)
+
+    def close(self) -> None:
+        self.cluster.stop()
+        self.new_cluster.stop()
+        if self.fourth.is_running():
+            self.fourth.stop()
+
+    def member(self, machine: str) -> Member | None:
+        """The member of a machine; None if the machine is no node."""
+        if machine == "n4":
+            return self.fourth
+        cluster = self.cluster if machine in NODES else self.new_cluster
+        return cluster[machine] if machine in NODES + NEW_NODES else None
+
+    def adapted(self, text: str, machine: str) -> str:
+        """The text with this place's paths, addresses and owner. No path leads out of it."""
+        here, member = self.root / machine, self.member(machine)
+        shared = {
+            "/mnt/backup": self.repository,
+            "/backups/neumann": self.repository,
+            "/offsite": self.root / "offsite",
+        }
+
+        def place(match: re.Match[str]) -> str:
+            path = match[0]
+            for printed, own in shared.items():
+                if path == printed or path.startswith(f"{printed}/"):
+                    return f"{own}{path.removeprefix(printed)}"
+            return f"{here}{path}"
+
+        text = _ABSOLUTE.sub(place, text)
+        replaced = {
+            "http://127.0.0.1:9090": member.admin_url if member else "nowhere",
+            "http://leader:9090": member.admin_url if member else "nowhere",
+            "10.0.0.4:7878": self.fourth.address,
+            "neumann:neumann": f"{os.getuid()}:{os.getgid()}",
+            "-o neumann -g neumann": f"-o {os.getuid()} -g {os.getgid()}",
+            **self.replaced,
+        }
+        for printed, own in replaced.items():
+            text = text.replace(printed, own)
+        return text
+
+    def section(self, name: str, page: Path | None = None) -> str:
+        """Run the console blocks of a section of the site's page, or of another. Returns their output."""
+        page = page or self.page
+        found = [block for block in blocks(page) if block.section == name and block.language == "console"]
+        assert found, f"{page.name} has no commands in {name!r}"
+        return "".join(self.type(typed, block.line) for block in found for typed in dialogue(block))
+
+    def type(self, typed: Typed, line: int) -> str:
+        """Type a command on each of its machines, and compare."""
+        said = []
+        for machine in typed.machines:
+            if match := _SYSTEMCTL.fullmatch(typed.command.strip()):
+                self.systemctl(machine, match[1])
+                continue
+            fails = any(_FAILS.match(line) for line in typed.printed.splitlines())
+            member = self.member(machine)
+            environ = {**(member.environ if member else {}), **self.environ}
+            environ["PATH"] = f"{self.root}/bin:{BIN}:{os.environ['PATH']}"
+            command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
+            if fails or "neumann-admin" in command:  # others print their progress there
+                command = f"exec 2>&1\n{command}"
+            ended = run(["bash", "-o", "pipefail", "-c", command], environ)
+            where = f"block at line {line}, {machine}$ {typed.command}"
+            has_failed = ended.code not in (0, _READER_ENDED)
+            assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}"
+            out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
+            wanted = self.adapted(typed.printed, machine)
+            if not pattern(wanted).fullmatch(out):
+                self.wrong.append(f"{where}printed\n{out}\nand not\n{wanted}")
+            said.append(out)
+        return "".join(said)
+
+    def systemctl(self, machine: str, verb: str) -> None:
+        """As systemd does it. The unit has --bootstrap."""
+        member = self.member(machine)
+        assert member is not None
+        if verb != "start" and member.is_running():
+            member.stop()
+        if verb != "stop":
+            member.start("--bootstrap")
+
+    def put(self, key: str, value: object) -> None:
+        self.cluster["n1"].must_request("PUT", f"/kv/cities/{key}", value)
+
+    def lose_disks(self, *machines: str) -> None:
+        """Their processes end, and new, empty disks are there."""
+        for machine in machines:
+            member = self.member(machine)
+            assert member is not None
+            if member.is_running():
+                member.kill()
+            shutil.rmtree(member.data)
+            member.data.mkdir()
+
+    def rows(self, cluster: Cluster) -> dict[str, Any]:
+        """The rows of every member, which must agree."""
+        said: Sequence[Mapping[str, Any]] = [
+            {row["key"]: row["value"] for row in member.must_request("GET", "/kv/cities")["rows"]}
+            for member in cluster.members
+        ]
+        assert said[0] == said[1] == said[2]
+        return dict(said[0])
