@@ -21,7 +21,7 @@ from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.restore.adopt import read_identity
-from neumann.restore.execute import carry_out
+from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class Repository:
             if dry_run:
                 plan.prefetcher.close()
                 return RestoreResult(*planned, dry_run=True)
-            report = carry_out(env, plan, progress)
+            report = execute_plan(env, plan, progress)
             give_to_owner(root)
         return RestoreResult(
             *planned,

@@ -88,7 +88,7 @@ class LogPart(NamedTuple):
     through_index: int
 
 
-class Problem(NamedTuple):
+class UnusableFile(NamedTuple):
     """A file that can't be used, or not all of it, and why. `first_index` is from its name, or 0."""
 
     path: str
@@ -124,7 +124,7 @@ class Catalog:
         self.directory = directory
         self.tail = tail
         self.histories: dict[Timeline, History] = {}
-        self.problems: list[Problem] = []
+        self.problems: list[UnusableFile] = []
         self.unknown: list[str] = []
         self.unused_tail: list[str] = []
         self.retired: set[Timeline] = set()
@@ -251,7 +251,7 @@ class Catalog:
         segments += [one for one in self._loaded.values() if one and one.timeline in self._indexes]
         return {one.cluster_id for one in segments if one} | {h.cluster_id for h in self.histories.values()}
 
-    def problem_at(self, timeline: Timeline, index: int) -> Problem | None:
+    def problem_at(self, timeline: Timeline, index: int) -> UnusableFile | None:
         """The corrupt file of this timeline that begins at `index`, according to its name; or the corrupt
         part that is the last file before it."""
         for key in self.keys(timeline, index, index):
@@ -381,7 +381,7 @@ class Catalog:
             data = self.read_path(path)
             found = _decode_head(data, len(data), path, key)
         except (Corrupt, FormatTooNew) as error:
-            self.problems.append(Problem(path, *key, error))
+            self.problems.append(UnusableFile(path, *key, error))
             return None
         self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
         return found
@@ -434,7 +434,7 @@ class Catalog:
                 raise Corrupt(f"{path}: is the history of {found.timeline}")
         except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too
             error.detail["file_kind"] = "history"
-            self.problems.append(Problem(path, timeline, 0, error))
+            self.problems.append(UnusableFile(path, timeline, 0, error))
         else:
             self.add_history(found)
 
@@ -547,7 +547,7 @@ class Catalog:
             self._loaded[key] = _decode_head(data, len(data), path, key)
         except (Corrupt, FormatTooNew) as error:
             self._loaded[key] = None
-            self.problems.append(Problem(path, *key, error))
+            self.problems.append(UnusableFile(path, *key, error))
 
 
 def _part_key(path: str) -> _Key:

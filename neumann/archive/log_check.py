@@ -34,11 +34,11 @@ class LogRange(NamedTuple):
 
 
 class LogCheck(NamedTuple):
-    """`ranges` are in order. `wrong` has an error for each gap, corrupt file and file of another cluster.
+    """`ranges` are in order. `problems` has an error for each gap, corrupt file and file of another cluster.
     `files_read` counts the files that were read to the last byte."""
 
     ranges: list[LogRange]
-    wrong: list[NeumannError]
+    problems: list[NeumannError]
     files_read: int
 
 
@@ -51,7 +51,7 @@ def check_log(
     bytes.
     """
     ranges: list[LogRange] = []
-    wrong: list[NeumannError] = []
+    problems: list[NeumannError] = []
     last: LogPoint | None = None
     files_read = 0
     for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
@@ -59,7 +59,7 @@ def check_log(
         read = catalog.scan(segment, bodies=is_read)
         if catalog.is_corrupt(segment, read):
             detail = {"path": segment.path, "first_index": read.last.index + 1}
-            wrong.append(Corrupt(read.corruption, detail=detail))
+            problems.append(Corrupt(read.corruption, detail=detail))
         times = read.first_time_ns, read.last_time_ns
         run = LogRange(
             segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
@@ -73,13 +73,13 @@ def check_log(
             ranges[-1] = _join(before, run)
         else:
             if before is not None and (segment.timeline, before.last_index + 1) not in catalog.cold():
-                wrong.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
+                problems.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
             ranges.append(run)
         last = read.last
     for problem in catalog.problems:
         problem.error.detail["path"] = problem.path
     unusable = [problem.error for problem in catalog.problems]
-    return LogCheck(ranges, [*unusable, *_foreign_files(catalog), *wrong], files_read)
+    return LogCheck(ranges, [*unusable, *_foreign_files(catalog), *problems], files_read)
 
 
 def _to_check(
@@ -101,13 +101,13 @@ def _to_check(
                     progress(done, total)
 
 
-def exit_code_of(wrong: Sequence[NeumannError]) -> int:
+def exit_code_of(problems: Sequence[NeumannError]) -> int:
     """The exit code for all these errors, 0 for none. Corruption counts before another cluster's files, then
     gaps, then missing things."""
     for kind in (Corrupt, FormatTooNew, WrongHistory, ArchiveGap, BeyondArchive, NotFound):
-        if any(isinstance(error, kind) for error in wrong):
+        if any(isinstance(error, kind) for error in problems):
             return kind.exit_code
-    return wrong[0].exit_code if wrong else 0
+    return problems[0].exit_code if problems else 0
 
 
 def _foreign_files(catalog: Catalog) -> list[NeumannError]:

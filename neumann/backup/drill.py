@@ -13,7 +13,7 @@ from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
-from neumann.restore.execute import carry_out
+from neumann.restore.execute import execute_plan
 from neumann.restore.path import Survey
 from neumann.restore.plan import Request
 from neumann.restore.replay import ContentSummary
@@ -82,7 +82,7 @@ def _restore(
             repository_alone=True,
             without=without,
         )
-        return carry_out(env, prepare(env, request, repository)).restored
+        return execute_plan(env, prepare(env, request, repository)).restored
 
 
 def _random_target(env: Env, log: Survey) -> Target | None:

@@ -1,6 +1,6 @@
 """Plans a restore from a repository: backups as recovery targets, and the comparison with the cluster.
 
-`recovery/` does the restore. It reads only the log and the snapshots, and knows nothing of a repository's
+`restore/` does the restore. It reads only the log and the snapshots, and knows nothing of a repository's
 records, where the names of backups are.
 """
 

@@ -1,7 +1,7 @@
 """The verification engine. Every check of a repository is `verify` with a `Scope`.
 
 Scopes differ in which parts they read, and how deeply. What counts as a problem in a part is decided once, in
-`integrity.py` and `recovery/`. A report lists what was not checked, so no check passes by leaving work out.
+`integrity.py` and `restore/`. A report lists what was not checked, so no check passes by leaving work out.
 No running cluster is needed.
 """
 
@@ -233,7 +233,7 @@ def _check_log(
         where = source.wal_directory or source.snapshot_directory
         where = where or (repository.location if repository is not None else names.WAL)
         raise NotFound(f"{where} holds no log{' and no backup' * scope.backups}", remedy="is it mounted?")
-    problems = list(log.check.wrong)
+    problems = list(log.check.problems)
     if repository is not None or source.snapshot_directory:
         problems += log.unreachable
     else:

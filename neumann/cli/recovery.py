@@ -30,7 +30,7 @@ from neumann.env.tls import tls_of
 from neumann.errors import BadInput, Corrupt, InUse
 from neumann.format.names import Paths
 from neumann.node.formation import remedy_elsewhere
-from neumann.node.quorum_loss import after_beginning
+from neumann.node.quorum_loss import steps_after_bootstrap
 from neumann.node.rejoin import request_consent_offline
 from neumann.restore import init_cluster as engine
 from neumann.restore import swap
@@ -110,7 +110,10 @@ async def _init(request: engine.InitRequest, place: LocalNode) -> engine.InitRep
 
 def next_steps(place: LocalNode) -> list[str]:
     """What to do after a cluster was begun with this node."""
-    return [f"next  {after_beginning(place.node_id, place.peers)}", "next  neumann-admin cluster-status"]
+    return [
+        f"next  {steps_after_bootstrap(place.node_id, place.peers)}",
+        "next  neumann-admin cluster-status",
+    ]
 
 
 @subcommand("rejoin")

@@ -31,10 +31,10 @@ from neumann.env.owner import give_to_owner
 from neumann.errors import NeumannError
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
-from neumann.node.quorum_loss import after_beginning
+from neumann.node.quorum_loss import steps_after_bootstrap
 from neumann.restore.coverage import NO_CLUSTER, other_rows
 from neumann.restore.entries import EntrySummary, entries_around
-from neumann.restore.execute import PeerReplies, RestoreReport, carry_out, query_peers
+from neumann.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
 from neumann.restore.plan import Plan, Request
 from neumann.runtime import file_env
 
@@ -147,7 +147,7 @@ def _run(
         call.note(line)
     if is_asked:
         call.confirm("Go on?", yes)
-    return facts, _carry_out(env, plan, call)
+    return facts, _handle_ready(env, plan, call)
 
 
 def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> None:
@@ -178,17 +178,17 @@ def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> N
     call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
 
 
-def _carry_out(env: Env, plan: Plan, call: Call) -> RestoreReport:
+def _handle_ready(env: Env, plan: Plan, call: Call) -> RestoreReport:
     """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
     query."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
             if not plan.request.peers or plan.request.is_restore_test:
-                return carry_out(env, plan, progress)
+                return execute_plan(env, plan, progress)
             import asyncio
 
-            return carry_out(env, plan, progress, asyncio.run(_ask_peers(plan, call)))
+            return execute_plan(env, plan, progress, asyncio.run(_ask_peers(plan, call)))
     finally:
         gc.enable()
 
@@ -311,7 +311,7 @@ def _report_text(report: RestoreReport, request: Request) -> str:
     if report.already:
         return f"already restored: {root} is at this point since {_made(restored)}; nothing was changed"
     assert report.adopted is not None
-    cluster, following = "", after_beginning(request.node_id, request.peers)
+    cluster, following = "", steps_after_bootstrap(request.node_id, request.peers)
     if report.silent:
         following += (
             f"\nbut        {', '.join(report.silent)} did not respond. If they are serving behind a network "

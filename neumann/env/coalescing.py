@@ -13,7 +13,7 @@ _BEHIND_S = 0.0002
 """Less than a round trip. So a client that waits for each answer finds each message sent at once."""
 
 
-class Together:
+class CoalescingWriter:
     """Writes to one connection."""
 
     __slots__ = ("_later", "_loop", "_transport", "_wrote_s")

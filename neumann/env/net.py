@@ -15,10 +15,10 @@ from typing import Any, cast
 import msgpack
 
 from neumann.config import split_address
-from neumann.env.coalescing import Together
+from neumann.env.coalescing import CoalescingWriter
 from neumann.env.interfaces import PeerHandler
 from neumann.env.tls import Tls, describe, is_encrypted, name_of_peer
-from neumann.env.wait import settled
+from neumann.env.wait import wait_until
 from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.format import rpc
 
@@ -55,7 +55,7 @@ class _Link(asyncio.Protocol):
         self._token = token
         self._peer = ""
         self._transport: asyncio.Transport | None = None
-        self._together: Together
+        self._together: CoalescingWriter
         self._unpacker = rpc.new_unpacker()
         self._dialling: asyncio.Task[None] | None = None
         self._waiting: list[bytes] = []
@@ -88,7 +88,7 @@ class _Link(asyncio.Protocol):
         self._calls[call_id] = future
         self._together.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
         try:
-            return await settled(future, deadline)
+            return await wait_until(future, deadline)
         except TimeoutError:
             raise OutcomeUnknown(
                 f"{self.address} did not respond to {method} within {timeout_s:g} s", detail=self._detail()
@@ -146,7 +146,7 @@ class _Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._together = Together(self._transport)
+        self._together = CoalescingWriter(self._transport)
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
         self._peer = name_of_peer(self._transport)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def settled(future: asyncio.Future[T], ends_s: float) -> T:
+async def wait_until(future: asyncio.Future[T], ends_s: float) -> T:
     """The result of the future. TimeoutError if there is none at this time of the event loop."""
     timer = asyncio.get_running_loop().call_at(ends_s, _end, future)
     try:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from neumann.env.wait import settled
+from neumann.env.wait import wait_until
 from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node.host import Host
 from neumann.replica.replica import Replica
@@ -181,5 +181,5 @@ class ForwardedWrites:
 async def _commit_here(raw: bytes, ends_s: float, replica: Replica) -> tuple[int, int]:
     sink = FutureSink()
     replica.proposer.submit(sink, (0,), (raw,))
-    index, outcome = await settled(sink.future, ends_s)
+    index, outcome = await wait_until(sink.future, ends_s)
     return index, outcome

@@ -214,7 +214,7 @@ class Host:
             if self._was_full:
                 self.on_disk = await self.io_thread.run(self._finish_and_look)
                 self._was_full = False
-            return await self._carry_out(answers)
+            return await self._handle_ready(answers)
         except (DiskFull, OSError) as error:
             if not is_full(error):
                 raise
@@ -230,7 +230,7 @@ class Host:
             log.error("%s; %s", decision.reason, decision.remedy)
         self.decision = decision
 
-    async def _carry_out(self, answers: dict[str, PeerReport]) -> bool:
+    async def _handle_ready(self, answers: dict[str, PeerReport]) -> bool:
         on_disk, self._answers = self.on_disk, answers
         self._check_state(is_led=any(answer.leader for answer in answers.values()))
         decision = self._decide(answers, on_disk)

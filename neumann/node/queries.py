@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from neumann.config import LimitsConfig
 from neumann.env import Clock, Env, IoThread
-from neumann.env.wait import settled
+from neumann.env.wait import wait_until
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR, split_row_key
 from neumann.format.times import time_text
@@ -60,7 +60,7 @@ class LocalReads:
             while True:
                 replica = self.replica()
                 try:
-                    return await settled(read(replica), ends_s)
+                    return await wait_until(read(replica), ends_s)
                 except Unavailable:
                     if self._host.replica is replica:
                         raise

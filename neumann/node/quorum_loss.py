@@ -1,8 +1,8 @@
 """PURE: builds recovery instructions for a cluster that has lost quorum, as one line of exact steps.
 
 The input is what each node reported about itself. `/health`, `cluster-status`, `--explain-start` and the log
-print the line that `way_on` builds from it. Every node builds the same line from the same input, so it does
-no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
+print the line that `recovery_steps` builds from it. Every node builds the same line from the same input, so
+it does no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
 
     start n2 at HOST:PORT, n3 at HOST:PORT      the server there; if it runs, correct `peers` here
     stop n1                                     the server there
@@ -19,6 +19,7 @@ from shlex import quote
 from typing import NamedTuple
 
 from neumann.format.history import History
+from neumann.remedy import admin_command
 
 UNKNOWN = 1 << 63, 0
 """The end of a member's log that does not say it: it may have more than anybody."""
@@ -63,7 +64,7 @@ def only_here(own: History, end_index: int, other: History) -> str:
     return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
 
 
-def way_on(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str) -> str:
+def recovery_steps(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str) -> str:
     """What to do. `holdings`: of all nodes that answer, this one included; `silent`: the addresses of the
     other configured nodes; `repo`: the repository of backups that the configuration names, or ""."""
     voting = [n for n, held in holdings.items() if held.votes]
@@ -95,7 +96,7 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
         tail = f" --include-tail {quote(own.data_dir + '/raft/wal')}" if own.member else ""
         command = f"neumann-admin wal-replay --repo {quote(repo)} --until latest{tail}"
     else:
-        command = "neumann-admin init-cluster --bootstrap" + (" --new-timeline" if own.member else "")
+        command = admin_command("init-cluster", "--bootstrap") + (" --new-timeline" if own.member else "")
     if (repo or own.member) and own.end != UNKNOWN:
         command += f" --if-log-end {own.end[1] if own.member else 0}"
     makes = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
@@ -105,7 +106,7 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
     return "; ".join(steps)
 
 
-def after_beginning(first: str, others: Collection[str]) -> str:
+def steps_after_bootstrap(first: str, others: Collection[str]) -> str:
     """What follows when a restore or init-cluster has made a new beginning on `first`."""
     rest = f"; start {_listed(others)}, which join it, or show the next step on /health" if others else ""
     return f"start {first}{rest}"

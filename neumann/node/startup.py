@@ -23,7 +23,7 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
-from neumann.node.quorum_loss import UNKNOWN, Holding, begin, only_here, rejoin, way_on
+from neumann.node.quorum_loss import UNKNOWN, Holding, begin, only_here, recovery_steps, rejoin
 from neumann.restore import adopt
 from neumann.restore.adopt import read_identity
 from neumann.store.manifests import load_newest
@@ -209,14 +209,16 @@ def remedy_without_leader(
 ) -> str:
     """What to do where a member runs and there is no leader."""
     silent = {peer: address for peer, address in peers.items() if peer not in answers}
-    return way_on(_holdings(on_disk, node_id, answers), silent, repo)
+    return recovery_steps(_holdings(on_disk, node_id, answers), silent, repo)
 
 
 def remedy_elsewhere(peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str) -> str:
     """What to do if the state of this node is of no use. "" if no other node has any."""
     silent = {peer: address for peer, address in peers.items() if peer not in answers}
     holdings = {a.node_id: _holding(a) for a in answers.values()}
-    return way_on(holdings, silent, repo) if any(held.end > (0, 0) for held in holdings.values()) else ""
+    return (
+        recovery_steps(holdings, silent, repo) if any(held.end > (0, 0) for held in holdings.values()) else ""
+    )
 
 
 def _holdings(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]) -> dict[str, Holding]:
@@ -370,10 +372,10 @@ def _form(
         reason = f"no configured node has data, but {listed} set its state aside"
         return Decision(Action.WAIT, reason, remedy)
     if not any(holdings.values()) and on_disk.log_alone:
-        refusal = adopt.log_in_the_way(on_disk.data_dir)
+        refusal = adopt.leftover_log_error(on_disk.data_dir)
         return Decision(Action.REFUSE, refusal.message, refusal.remedy)
     if not any(holdings.values()) and (logs := [a for _, a in sorted(answers.items()) if a.log_alone]):
-        refusal = adopt.log_in_the_way(logs[0].data_dir)
+        refusal = adopt.leftover_log_error(logs[0].data_dir)
         return Decision(Action.WAIT, f"on {logs[0].node_id}, {refusal.message}", f"there, {refusal.remedy}")
     if not any(holdings.values()):
         return _smallest(node_id, everybody, Action.FORM, "no configured node has data")

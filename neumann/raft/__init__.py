@@ -11,7 +11,7 @@ comes out exactly once; there is no "advance". This is the whole driver:
             disk.append(ready.frames)                     # written; one sync may cover many Readys
             for node_id, message in ready.messages:       # an Append names frames by index
                 network.send(node_id, disk.attach_frames(message))
-            replica.carry_out(core, ready)                # apply, answer reads, fetch, propose a NOOP
+            replica.handle_ready(core, ready)                # apply, answer reads, fetch, propose a NOOP
             disk.after_sync(done, core, ready)            # called in the order of the Readys
 
     def done(core, ready):                                # the vote and the frames of `ready` are durable

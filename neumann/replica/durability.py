@@ -1,6 +1,7 @@
 """Makes vote and log durable, and sends answers only after that.
 
-`Durability` does steps 3 and 4 of `Replica._carry_out`. `SyncMarkWriter` records how far the log is durable.
+`Durability` does steps 3 and 4 of `Replica._handle_ready`. `SyncMarkWriter` records how far the log is
+durable.
 """
 
 from __future__ import annotations

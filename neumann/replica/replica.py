@@ -1,6 +1,6 @@
 """One replica: a running node with a vote. It joins the parts and passes events between them.
 
-Writes go through `Replica._carry_out`, which keeps the order of durability:
+Writes go through `Replica._handle_ready`, which keeps the order of durability:
 
     1. Stage what the core returned, in order: vote, truncation, frames.
     2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
@@ -153,15 +153,15 @@ class Replica(Context):
     def pump(self) -> None:
         """Carry out what the core returns until it returns nothing more.
 
-        Call this after each input to the core. A step of `_carry_out` may itself give the core an input and
-        call `pump` again; the outer call then carries out the result.
+        Call this after each input to the core. A step of `_handle_ready` may itself give the core an input
+        and call `pump` again; the outer call then carries out the result.
         """
         if self._is_pumping or self.has_ended:
             return
         self._is_pumping = True
         try:
             while not self.has_ended and (ready := self.raft.ready()) is not None:
-                self._carry_out(ready)
+                self._handle_ready(ready)
         except Exception as error:
             self.fail(error)
             raise
@@ -194,7 +194,7 @@ class Replica(Context):
         self.raft.send_held()
         self.pump()
 
-    def _carry_out(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         if ready.diverged:
             self.diverged(ready.diverged)
             return

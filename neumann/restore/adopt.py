@@ -196,7 +196,7 @@ def has_log(disk: Disk, paths: Paths) -> bool:
     return False
 
 
-def log_in_the_way(root: str) -> RefusedByState:
+def leftover_log_error(root: str) -> RefusedByState:
     """The error for a bootstrap in a directory that has a log, but nothing to adopt."""
     return RefusedByState(
         f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",

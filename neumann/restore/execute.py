@@ -112,12 +112,14 @@ _NO_PEERS = PeerReplies(Seen())
 
 
 async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
-    """Query the peers of the request, then `carry_out` the plan."""
+    """Query the peers of the request, then execute the plan."""
     peers = {} if plan.request.is_restore_test else plan.request.peers
-    return carry_out(env, plan, progress, await query_peers(env.net, peers, plan.path.cut.history.cluster_id))
+    return execute_plan(
+        env, plan, progress, await query_peers(env.net, peers, plan.path.cut.history.cluster_id)
+    )
 
 
-def carry_out(
+def execute_plan(
     env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
 ) -> RestoreReport:
     """Carry out a plan; needs no event loop. `progress` counts log entries.

@@ -45,7 +45,7 @@ from neumann.restore.adopt import (
     find_data,
     has_log,
     has_member_state,
-    log_in_the_way,
+    leftover_log_error,
     newest_data,
     write_member,
 )
@@ -205,7 +205,7 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
 
 async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     if has_log(env.disk, paths):
-        raise log_in_the_way(paths.root)
+        raise leftover_log_error(paths.root)
     await _refuse_another_cluster(env, request)
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(

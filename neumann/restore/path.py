@@ -324,7 +324,7 @@ def _named(catalog: Catalog, line: list[Stretch], name: str) -> Position:
         catalog.require_warm(catalog.cold())
         known = ", ".join(sorted(names)) or "none"
         what = f"the archive has no restore point {name!r}"
-        if holes := [str(error) for error in check_log(catalog, bodies=False).wrong]:
+        if holes := [str(error) for error in check_log(catalog, bodies=False).problems]:
             what += f", and not all of the log: {'; '.join(holes)}"
         raise BeyondArchive(what, remedy=f"it has: {known}")
     if len(found) > 1:
@@ -631,7 +631,7 @@ def survey(
             refused = refused or latest_refusal(catalog, snapshots, latest)
         except NeumannError as error:
             refused = refused or error
-    named = {error.message for error in log.wrong}
+    named = {error.message for error in log.problems}
     unreachable = [refused] if refused is not None and refused.message not in named else []
     recoverable = {
         str(line.timeline): windows(catalog, snapshots, line.history)

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 import msgpack
 
-from neumann.env.coalescing import Together
+from neumann.env.coalescing import CoalescingWriter
 from neumann.env.tls import name_of_peer
 from neumann.errors import (
     BackPressure,
@@ -143,7 +143,7 @@ class _Connection(asyncio.Protocol):
         self._server = server
         self._node = server.node
         self._transport: asyncio.Transport | None = None
-        self._together: Together
+        self._together: CoalescingWriter
         self._decoder: rpc.RequestDecoder | None = None
         self._message_bytes = 0
         self._is_spare = False
@@ -167,7 +167,7 @@ class _Connection(asyncio.Protocol):
             return
         self._is_spare = spare >= 0
         self._transport = cast(asyncio.Transport, transport)
-        self._together = Together(self._transport)
+        self._together = CoalescingWriter(self._transport)
         self._transport.set_write_buffer_limits(high=_UNREAD_BYTES_MAX)
         connections[self] = None
         self._name, self._host = name_of_peer(transport), host_of(transport)

@@ -303,7 +303,7 @@ def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
     if not adopt.has_member_state(disk, paths):  # such as an extracted backup
         with run.checking(paths.root, _REMEDY_MEMBER):
             if adopt.newest_data(disk, paths) is None and adopt.has_log(disk, paths):
-                raise adopt.log_in_the_way(paths.root)
+                raise adopt.leftover_log_error(paths.root)
         return
     for path in (paths.vote, paths.identity, paths.sync_mark):
         if not disk.exists(path):

@@ -37,7 +37,7 @@ def is_intact(world: World) -> bool:
     files = [Path(segment.path) for segment in world.log.segments]
     found = check_log(Catalog(RealDisk(), str(world.archive)), bodies=True)
     names = sorted(there) == world.archived() == sorted(world.names())
-    return names and not found.wrong and all(there[file.name] == file.read_bytes() for file in files)
+    return names and not found.problems and all(there[file.name] == file.read_bytes() for file in files)
 
 
 # --- wal-push ------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ async def test_cp_into_an_unmounted_directory_is_a_gap_that_wal_verify_names(rea
         real.log.add()
         real.archiver.wake()
         await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
-    (gap,) = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).wrong
+    (gap,) = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
     assert isinstance(gap, ArchiveGap)
 
 
@@ -223,7 +223,7 @@ async def test_only_wal_verify_finds_what_cp_lost_in_a_power_failure_of_the_arch
         real.archiver.wake()
         await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         assert path.stat().st_size == 0
-    wrong = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).wrong
+    wrong = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
     assert any(path.name in str(error) for error in wrong)
 
 

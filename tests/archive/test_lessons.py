@@ -253,7 +253,10 @@ def test_foundationdb_12038_what_the_archive_covers_is_a_set_of_intervals(tmp_pa
     files[3].unlink()
     found = check_log(Catalog(RealDisk(), cluster.archive), bodies=True)
     assert [(run.first_index, run.last_index) for run in found.ranges] == [(1, 2), (5, 6), (9, 10)]
-    assert [str(error).partition(": ")[2][:12] for error in found.wrong] == ["entries 3..4", "entries 7..8"]
+    assert [str(error).partition(": ")[2][:12] for error in found.problems] == [
+        "entries 3..4",
+        "entries 7..8",
+    ]
 
 
 def test_wal_g_1126_an_error_is_not_the_same_as_nothing_there(node: Node[SimDisk]) -> None:

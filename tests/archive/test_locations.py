@@ -175,7 +175,7 @@ def test_an_archive_is_surveyed_alike_wherever_it_lies(ground: Ground, tmp_path:
     expected = survey(DISK, source(DISK, wal_dir=str(here)), bodies=True)
     found = survey(ground.places, source(ground.places, wal_dir=f"{ground.root}/wal"), bodies=True)
     assert found.check == expected.check and found.recoverable == expected.recoverable
-    assert found.check.ranges[0].files == 5 and not found.check.wrong
+    assert found.check.ranges[0].files == 5 and not found.check.problems
     assert found.catalog.files[0].path == f"{ground.root}/wal/{Path(node.segments[0]).name}"
 
 

@@ -109,7 +109,9 @@ def seal(node: Node) -> None:
 def archived_end(archive: Path) -> int:
     """The last entry that a restore from this archive would have."""
     found = survey(DISK, source(DISK, wal_dir=str(archive)), bodies=True)
-    assert not found.check.wrong and len(found.check.ranges) == 1 and found.check.ranges[0].first_index == 1
+    assert (
+        not found.check.problems and len(found.check.ranges) == 1 and found.check.ranges[0].first_index == 1
+    )
     (window,) = next(iter(found.recoverable.values()))
     assert window.last_index == found.check.ranges[0].last_index
     return window.last_index
@@ -274,7 +276,7 @@ async def test_to_another_host_and_to_a_store(
                 seal(node)
             await receive(net.call, [receiving.address], target, receiving.told, once=True)
             found = survey(places, source(places, wal_dir=place), bodies=True)
-            assert not found.check.wrong and found.check.ranges[0].last_index == receiving.through
+            assert not found.check.problems and found.check.ranges[0].last_index == receiving.through
             assert any(names.parse_segment(name) for name in target.list())
     finally:
         places.close()
@@ -313,7 +315,7 @@ async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
         async with receiving.running():
             await until(lambda: receiving.through == commit_of(node), "received")
         assert archived_end(receiving.archive) == commit_of(node)
-    assert check_log(Catalog(DISK, str(receiving.archive)), bodies=True).wrong == []
+    assert check_log(Catalog(DISK, str(receiving.archive)), bodies=True).problems == []
 
 
 def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
@@ -379,7 +381,7 @@ def test_a_store_gets_bounded_parts() -> None:
     for number, one in enumerate(frames, 1):
         parts.accept([one])
         found = check_log(Catalog(disk, "/archive"), bodies=True)
-        assert not found.wrong and [run.last_index for run in found.ranges] == [number]
+        assert not found.problems and [run.last_index for run in found.ranges] == [number]
         assert all(len(data) < 6 * 700 for data in parts_there().values())
         if number % 4 == 0:
             parts = resumed()
@@ -387,7 +389,7 @@ def test_a_store_gets_bounded_parts() -> None:
         if number % 20 == 0:
             for name, data in before.items():  # as if the receiver was killed before it had removed them
                 write_new(disk, f"/archive/{name}", data)
-            assert not check_log(Catalog(disk, "/archive"), bodies=True).wrong
+            assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
             parts = resumed()
             assert not parts_there() and parts.last.index == number
         before = dict(list(parts_there().items())[2:])
@@ -405,7 +407,7 @@ def test_a_store_gets_bounded_parts() -> None:
     parts = resumed()
     assert parts.last.index < 9 and len(parts_there()) == 1
     parts.accept(frames[parts.last.index :])
-    assert not check_log(Catalog(disk, "/archive"), bodies=True).wrong and not parts_there()
+    assert not check_log(Catalog(disk, "/archive"), bodies=True).problems and not parts_there()
 
 
 def frames_of_log(count: int) -> list[Frame]:
@@ -464,7 +466,7 @@ def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
             receivers[number] = None
             continue
         found = check_log(Catalog(files, target.location), bodies=True)
-        assert not found.wrong and [run.last_index for run in found.ranges] == [written]
+        assert not found.problems and [run.last_index for run in found.ranges] == [written]
         if min(one.last.index if one else 0 for one in receivers) == len(frames):
             return
     raise AssertionError("they hinder each other for ever")

@@ -21,7 +21,7 @@ from neumann.format.special import Ended
 from neumann.restore import swap
 from neumann.restore.path import survey
 from neumann.restore.plan import Plan, plan_restore
-from tests.restore.test_restore import by_time, carry_out, own, recover, request
+from tests.restore.test_restore import by_time, own, recover, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
 
 DISK = RealDisk()
@@ -40,7 +40,7 @@ def production(tmp_path: Path) -> Cluster:
 
 def restored(cluster: Cluster, index: int, to: str = "", *, clock_ns: int = 0) -> Cluster:
     """Restored to that entry, in place or elsewhere, and started. It writes and archives one row."""
-    report = carry_out(request(parse_target(until_index=index), cluster, to, timeline=own(cluster)))
+    report = run_restore(request(parse_target(until_index=index), cluster, to, timeline=own(cluster)))
     child = Cluster.restored(cluster, to or cluster.root, cluster.rows_at(index))
     child.wall_ns = clock_ns or report.restored.made_ns
     child.put(f"since {own(child)}", 1)
@@ -226,13 +226,13 @@ def test_a_restore_gives_its_line_a_number_above_all_that_it_can_see(
         }
     peers = {"n2": "h2:7878", "n3": "h3:7878", "n4": "h4:7878"}
     wanted = request(parse_target(until_index=4), production, peers=peers)
-    assert carry_out(wanted, Peers(answers)).restored.timeline.counter == 8  # type: ignore[arg-type]
+    assert run_restore(wanted, Peers(answers)).restored.timeline.counter == 8  # type: ignore[arg-type]
     old_id = swap.set_aside(DISK, production.paths, "test", production.now_ns)
     assert old_id
-    again = carry_out(request(parse_target(until_index=2), production)).restored
+    again = run_restore(request(parse_target(until_index=2), production)).restored
     assert again.timeline.counter == 9, "the one in aside/ was 8"
     to = replace(request(parse_target(until_index=2), production, f"{tmp_path}/r"), data_dir=production.root)
-    third = carry_out(to).restored
+    third = run_restore(to).restored
     assert third.timeline.counter == 10 and third.base_index > again.base_index
 
 

@@ -35,7 +35,7 @@ def with_segments(root, count):
 def list_backups(repository):
     seen = survey(repository.files, repository.source, catalog=open_log(repository))
     inventory.take(repository, "", seen.catalog)
-    return survey_json(seen, seen.check.wrong)
+    return survey_json(seen, seen.check.problems)
 
 
 def count_calls(monkeypatch, kind, method):
@@ -139,7 +139,7 @@ def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
     catalog = Catalog(Live(), wal)
     if part.exists():
         part.rename(finished)
-    assert check_log(catalog, bodies=True) == whole and not whole.wrong
+    assert check_log(catalog, bodies=True) == whole and not whole.problems
     assert len(list(catalog.seals(catalog.files[0].timeline))) == len(catalog.files)
 
 

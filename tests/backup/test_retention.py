@@ -145,7 +145,7 @@ def test_the_headers_of_a_known_segment_are_not_read_again(tmp_path: Path) -> No
     remember_log(months.repository())
     months.pass_days(1)
     read = check_log(Catalog(RealDisk(), f"{months.path}/wal"), bodies=False)
-    assert check_log(open_log(months.repository()), bodies=False) == read and not read.wrong
+    assert check_log(open_log(months.repository()), bodies=False) == read and not read.problems
     first, *_, last = segment_files(f"{months.path}/wal")
     for segment in (first, last):
         data = bytearray(segment.read_bytes())
@@ -154,8 +154,8 @@ def test_the_headers_of_a_known_segment_are_not_read_again(tmp_path: Path) -> No
         segment.write_bytes(data)
     read = check_log(Catalog(RealDisk(), f"{months.path}/wal"), bodies=False)
     known = check_log(open_log(months.repository()), bodies=False)
-    assert first.name in str(read.wrong) and last.name in str(read.wrong)
-    assert first.name not in str(known.wrong) and last.name in str(known.wrong)
+    assert first.name in str(read.problems) and last.name in str(read.problems)
+    assert first.name not in str(known.problems) and last.name in str(known.problems)
 
 
 def test_the_verbs_say_what_they_do(tmp_path: Path) -> None:

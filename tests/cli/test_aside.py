@@ -7,7 +7,7 @@ from pathlib import Path
 from neumann.archive.targets import LATEST, parse_target
 from neumann.restore import swap
 from tests.archive.test_timelines import number_of, restored
-from tests.restore.test_restore import DISK, carry_out, recover, request
+from tests.restore.test_restore import DISK, recover, request, run_restore
 from tests.support.cli import Admin
 from tests.support.histories import Cluster, rows_in
 
@@ -39,7 +39,7 @@ def test_a_restore_that_was_never_started_is_undone_as_if_it_had_not_been(
     cluster.put("a", 1)
     cluster.seal()
     vote = Path(cluster.paths.vote).read_bytes()
-    carry_out(request(parse_target(until_index=1), cluster))
+    run_restore(request(parse_target(until_index=1), cluster))
     (left,) = swap.list_aside(DISK, cluster.root)
     assert admin("aside-return", left.id, "--data-dir", cluster.root, "--yes").code == 0
     assert Path(cluster.paths.vote).read_bytes() == vote

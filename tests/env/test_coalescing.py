@@ -7,7 +7,7 @@ from typing import Any
 
 import uvloop
 
-from neumann.env.coalescing import Together
+from neumann.env.coalescing import CoalescingWriter
 
 
 class Counting:
@@ -46,7 +46,7 @@ async def _write_in_turns(turns) -> None:
     async with await asyncio.start_server(read, "127.0.0.1", 0) as server:
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         counting = Counting(writer.transport)
-        together = Together(counting)
+        together = CoalescingWriter(counting)
         for turn in (b"a", b"b"):
             for number in range(50):
                 together.write(turn + b"%d" % number)

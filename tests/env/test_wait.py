@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from neumann.env.wait import settled
+from neumann.env.wait import wait_until
 
 
 async def test_a_future_has_a_time_limit() -> None:
@@ -14,12 +14,12 @@ async def test_a_future_has_a_time_limit() -> None:
     done, failed, late = loop.create_future(), loop.create_future(), loop.create_future()
     loop.call_soon(done.set_result, 5)
     loop.call_soon(failed.set_exception, KeyError("a"))
-    assert await settled(done, loop.time() + 60) == 5
+    assert await wait_until(done, loop.time() + 60) == 5
     with pytest.raises(KeyError):
-        await settled(failed, loop.time() + 60)
+        await wait_until(failed, loop.time() + 60)
     for ends_s in (loop.time() + 0.01, loop.time() - 1):
         with pytest.raises(TimeoutError):
-            await settled(late, ends_s)
+            await wait_until(late, ends_s)
         assert late.done()  # who would set its result later sees that
         late = loop.create_future()
 
@@ -27,7 +27,7 @@ async def test_a_future_has_a_time_limit() -> None:
 async def test_a_caller_that_is_cancelled_cancels_the_future() -> None:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
-    task = asyncio.create_task(settled(future, loop.time() + 0.01))
+    task = asyncio.create_task(wait_until(future, loop.time() + 0.01))
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

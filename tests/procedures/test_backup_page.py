@@ -41,7 +41,7 @@ def test_the_commands(tmp_path):
             cluster.wait_serving()
             [row] = cluster.members[0].must_request("GET", "/kv/cities")["rows"]
             assert row["value"] == 1
-        assert not site.wrong, "\n".join(site.wrong)
+        assert not site.problems, "\n".join(site.problems)
     finally:
         site.close()
 

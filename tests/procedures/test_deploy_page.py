@@ -53,7 +53,7 @@ def test_three_nodes_with_encrypted_s3_backups(tmp_path, monkeypatch):
                 db.put("cities", "berlin", "DE")
         finally:
             site.close()
-        assert not site.wrong, "\n\n".join(site.wrong)
+        assert not site.problems, "\n\n".join(site.problems)
 
         repository = neumann.Repository("s3://backups/neumann", encryption_key_file=secrets / "backup.key")
         with repository.open_at(until="latest") as restored:

@@ -158,4 +158,4 @@ def test_the_page(site: ByHand) -> None:
     site.lose_disks("m2")
     site.section("Recover at a new site")
     assert site.rows(site.new_cluster) == backed_up
-    assert not site.wrong, "\n\n".join(site.wrong)
+    assert not site.problems, "\n\n".join(site.problems)

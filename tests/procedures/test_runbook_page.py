@@ -112,7 +112,7 @@ def test_the_page(site: Site) -> None:
         member.start("--bootstrap")  # as the playbook does it; they see the backups, and wait
     site.section("All nodes are lost")
     assert site.rows(site.new_cluster) == {**before, "last": 1}
-    assert not site.wrong, "\n\n".join(site.wrong)
+    assert not site.problems, "\n\n".join(site.problems)
 
 
 @pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])

@@ -100,13 +100,13 @@ class Cluster:
         namespace: dict[str, Any] = {
             "disk": disk,
             "network": SimpleNamespace(send=lambda to, message: self.packets.append((name, to, message))),
-            "replica": SimpleNamespace(carry_out=self.carry_out),
+            "replica": SimpleNamespace(handle_ready=self.handle_ready),
         }
         exec(self.code, namespace)
         self.pump[name] = namespace["pump"]
         self.pump[name](self.cores[name])
 
-    def carry_out(self, core: Raft, ready: Ready) -> None:
+    def handle_ready(self, core: Raft, ready: Ready) -> None:
         disk = self.disks[core.node_id]
         for frame in disk.frames:
             if core.applied_index < frame.header.last_index <= ready.commit_index:

@@ -132,7 +132,7 @@ async def test_an_empty_command_pauses_keeps_the_log_and_degrades(tmp_path: Path
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
         await until(lambda: archiving(node)[0], "archiving is on")
         await node.archive_flush(10.0)
-    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).wrong == []
+    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems == []
 
 
 async def test_archiving_after_a_stop_declares_the_gap(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ async def test_archiving_after_a_stop_declares_the_gap(tmp_path: Path) -> None:
         await until(lambda: archiving(node)[0], "archiving is on again")
         await write_rows(node, range(5))
         await node.archive_flush(10.0)
-    (gap,) = check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).wrong
+    (gap,) = check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems
     assert isinstance(gap, ArchiveGap)
 
 
@@ -179,7 +179,7 @@ async def test_a_slow_archive_gets_larger_segments_and_its_lag_is_bounded(tmp_pa
         await node.archive_flush(20.0)
         files = len(list(archive_in(tmp_path).iterdir())) - before
     assert max(lags) <= 2 and 2 <= files <= 12
-    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).wrong == []
+    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems == []
 
 
 async def test_segments_are_sealed_while_a_limit_in_bytes_holds(tmp_path: Path) -> None:

@@ -95,7 +95,7 @@ async def test_writes_are_refused_above_the_backlog_and_go_on_below(tmp_path: Pa
                 await asyncio.sleep(0.05)
         # A stop kills `cp` in the middle of a file.
         await until(lambda: node.gauges()["archive_backlog_segments"] == 0, "all that is sealed is archived")
-    assert check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True).wrong == []
+    assert check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True).problems == []
 
 
 async def test_writes_are_refused_above_the_lag_in_seconds(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ async def test_a_backlog_above_the_limit_is_dropped_if_configured(tmp_path: Path
             with contextlib.suppress(ArchiveGap):  # a last break may come before the next try
                 is_flushed = bool(await node.archive_flush(20.0))
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.wrong and all(isinstance(error, ArchiveGap) for error in found.wrong)
+    assert found.problems and all(isinstance(error, ArchiveGap) for error in found.problems)
     async with one_node(config_of(tmp_path, **bound)) as node:
         assert node.gauges()["archive_last_index"] > before
 
@@ -250,7 +250,7 @@ async def test_a_new_leader_archives_what_it_lacks_from_a_follower(tmp_path: Pat
     finally:
         await asyncio.gather(*(one.stop() for one in running))
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.wrong == [] and found.ranges[0].first_index == 1
+    assert found.problems == [] and found.ranges[0].first_index == 1
 
 
 async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path: Path) -> None:
@@ -269,7 +269,7 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         await node.snapshot()  # as each base backup does
         assert (await node.status())["verdict"] == "SAFE"
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.wrong == [] and found.ranges[0].first_index == lost + 1
+    assert found.problems == [] and found.ranges[0].first_index == lost + 1
 
 
 async def test_a_stop_waits_for_the_command_of_an_earlier_leadership(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from tests.support.nodes import config_of, configs_of, is_formed, leads, one_nod
 def archived_entries(archive):
     """The number of client entries in the archive, which must have no gap."""
     found = check_log(Catalog(RealDisk(), str(archive)), bodies=True)
-    assert not found.wrong
+    assert not found.problems
     return sum(run.entries for run in found.ranges)
 
 

@@ -13,7 +13,7 @@ from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.special import Marker, Noop
 from neumann.restore.path import survey
 from neumann.restore.plan import Plan, plan_restore
-from tests.restore.test_restore import by_time, carry_out, own, request
+from tests.restore.test_restore import by_time, own, request, run_restore
 from tests.support.histories import SECOND, Cluster, Frame, make_env
 
 DISK = RealDisk()
@@ -97,7 +97,7 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     index = cluster.put("a", 1).last
     cluster.seal()
-    carry_out(request(parse_target(until_index=index), cluster))
+    run_restore(request(parse_target(until_index=index), cluster))
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     clock_ns = child.manifest.history.records[-1].time_ns + HOUR
     child.wall_ns = clock_ns - SECOND

@@ -11,7 +11,7 @@ from neumann.errors import WrongHistory
 from neumann.format.names import Paths
 from neumann.restore.plan import plan_restore
 from neumann.store.manifests import load_newest
-from tests.restore.test_restore import DISK, carry_out, own, recover, request
+from tests.restore.test_restore import DISK, own, recover, request, run_restore
 from tests.support.histories import Cluster, make_env
 
 LATEST = parse_target(until="latest")
@@ -19,7 +19,7 @@ LATEST = parse_target(until="latest")
 
 def clone(cluster: Cluster, root: str) -> Cluster:
     """A restored new cluster that was started and writes."""
-    carry_out(request(LATEST, cluster, root, as_new_cluster=True))
+    run_restore(request(LATEST, cluster, root, as_new_cluster=True))
     return Cluster.restored(cluster, root, cluster.rows)
 
 

@@ -82,7 +82,7 @@ def test_a_missing_segment_is_a_gap_for_all_that_lies_behind_it(cluster: Cluster
     assert "4..6" in refusal(cluster, ArchiveGap, 4, at(cluster.frames[2].time_ns + 1))
     assert plan(cluster, at(cluster.frames[1].time_ns)).path.cut.index == 2
     assert plan(cluster, at(cluster.frames[2].time_ns)).path.cut.index == 3
-    assert any("4..6" in str(gap) for gap in check_log(Catalog(DISK, cluster.archive), bodies=False).wrong)
+    assert any("4..6" in str(gap) for gap in check_log(Catalog(DISK, cluster.archive), bodies=False).problems)
 
 
 def test_every_second_segment_missing(cluster: Cluster) -> None:
@@ -241,7 +241,7 @@ def test_duplicates_under_other_names_count_once(cluster: Cluster) -> None:
         shutil.copy(path, path.with_name(name))
     assert plan(cluster).path.cut.index == 12
     found = check_log(Catalog(DISK, cluster.archive), bodies=True)
-    assert found.wrong == [] and [run.files for run in found.ranges] == [4]
+    assert found.problems == [] and [run.files for run in found.ranges] == [4]
 
 
 def test_reading_changes_nothing_in_an_archive(cluster: Cluster, tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_reading_changes_nothing_in_an_archive(cluster: Cluster, tmp_path: Path)
     times = {name: (stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino) for name, stat in before.items()}
     planned = plan(cluster, to=str(tmp_path / "to"))
     asyncio.run(restore(make_env(DISK), planned))
-    assert check_log(Catalog(DISK, cluster.archive), bodies=True).wrong == []
+    assert check_log(Catalog(DISK, cluster.archive), bodies=True).problems == []
     after = {path.name: path.stat() for path in Path(cluster.archive).iterdir()}
     assert times == {name: (s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for name, s in after.items()}
 

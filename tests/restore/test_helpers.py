@@ -23,7 +23,7 @@ from neumann.format.table import Columns
 from neumann.restore import replay
 from neumann.store.jobs import FLUSH_FRAMES, VERIFY
 from neumann.store.table_writer import write_runs
-from tests.restore.test_restore import DISK, carry_out, request
+from tests.restore.test_restore import DISK, request, run_restore
 from tests.support.histories import Cluster, rows_in
 from tests.support.process import own_children
 
@@ -56,11 +56,13 @@ def test_helpers_change_no_row(
     index = cluster.data(12).last - 3
     cluster.seal()
     target = parse_target(until_index=index)
-    helped = carry_out(request(target, cluster, f"{tmp_path}/helped"))
+    helped = run_restore(request(target, cluster, f"{tmp_path}/helped"))
     assert set(jobs) == {FLUSH_FRAMES, VERIFY}
     assert rows_in(DISK, f"{tmp_path}/helped") == cluster.rows_at(index)
     monkeypatch.setattr(helpers, "useful_count", lambda _: 0)
-    assert carry_out(request(target, cluster, f"{tmp_path}/alone")).restored.digest == helped.restored.digest
+    assert (
+        run_restore(request(target, cluster, f"{tmp_path}/alone")).restored.digest == helped.restored.digest
+    )
 
 
 def plain_puts(tmp_path: Path) -> Cluster:
@@ -76,7 +78,7 @@ def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
     cluster = plain_puts(tmp_path)
     frame = cluster.write(Kind.DATA, [encode_put("cut", f"{number}", b"\x01") for number in range(10)])
     cluster.seal()
-    carry_out(request(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
+    run_restore(request(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
     assert [key for table, key in rows_in(DISK, f"{tmp_path}/to") if table == "cut"] == list("0123456")
 
 
@@ -92,9 +94,9 @@ def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(StorageFailed, match="run it again"):
         patch.setattr(helpers.Helpers, "submit", killing)
-        carry_out(wanted)
+        run_restore(wanted)
     assert not list((tmp_path / "to").rglob("*.table"))
-    carry_out(wanted)
+    run_restore(wanted)
     assert rows_in(DISK, f"{tmp_path}/to") == cluster.rows
 
 
@@ -151,4 +153,4 @@ def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: py
     full = "import os; os.pwrite = lambda _, data, at: os.write(os.open('/dev/full', os.O_WRONLY), data); "
     monkeypatch.setattr(worker, "PROGRAM", full + worker.PROGRAM)
     with pytest.raises(DiskFull, match="what was there is unchanged; free disk space"):
-        carry_out(request(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))
+        run_restore(request(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))

@@ -13,7 +13,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
 from neumann.restore.plan import Request, plan_restore
-from tests.restore.test_restore import by_time, carry_out, request
+from tests.restore.test_restore import by_time, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 
 DISK = RealDisk()
@@ -116,7 +116,7 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     assert plan.path.cut.index == archived.last
     assert f"continues to index {last.last}" in note and f"--include-tail {cluster.root}" in note
     assert not plan_restore(make_env(DISK), replace(wanted, target=parse_target(until_index=1))).notes
-    carry_out(replace(wanted, include_tail=cluster.root))
+    run_restore(replace(wanted, include_tail=cluster.root))
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 

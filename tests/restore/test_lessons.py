@@ -67,7 +67,7 @@ def plan(cluster: Cluster, target: Target, disk: RealDisk = DISK) -> Plan:
     return plan_restore(make_env(disk), request(cluster, target, f"{cluster.archive}-to"))
 
 
-def carry_out(wanted: Request) -> RestoreReport:
+def run_restore(wanted: Request) -> RestoreReport:
     env = make_env(DISK)
     return asyncio.run(restore(env, plan_restore(env, wanted)))
 
@@ -156,7 +156,7 @@ def test_wal_g_use_sentinel_time_order_is_by_ancestry_and_not_by_name(cluster: C
     deleted. Here `latest` is the end of the child. The parent's snapshot has a higher number than the fork,
     but is not on the child's line."""
     to = f"{cluster.archive}-child"
-    carry_out(request(cluster, at(cluster.frames[1].time_ns), to))
+    run_restore(request(cluster, at(cluster.frames[1].time_ns), to))
     child = Cluster.restored(cluster, to, rows_in(DISK, to))
     child.put("child", 1)
     child.seal()
@@ -181,7 +181,7 @@ def test_foundationdb_12038_12673_a_hole_makes_two_windows(cluster: Cluster) -> 
 
 def test_etcd_16028_kubernetes_118501_revisions_never_go_back(cluster: Cluster) -> None:
     """Revisions were used a second time, so watchers kept stale values in their caches."""
-    carry_out(request(cluster, at(cluster.frames[1].time_ns)))
+    run_restore(request(cluster, at(cluster.frames[1].time_ns)))
     base = load_newest(DISK, Paths(cluster.root).store)
     assert base is not None
     assert base.point.index > cluster.log.last.index and base.point.term > cluster.term
@@ -192,7 +192,7 @@ def test_etcd_9096_8169_another_cluster_is_said_in_one_line_with_the_remedy(
 ) -> None:
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
     with pytest.raises(WrongHistory) as refused:
-        carry_out(replace(request(cluster, LATEST), data_dir=other.root))
+        run_restore(replace(request(cluster, LATEST), data_dir=other.root))
     text = str(refused.value)
     for cluster_id in (cluster.manifest.history.cluster_id, other.manifest.history.cluster_id):
         assert cluster_id.hex() in text
@@ -214,11 +214,11 @@ def test_vault_12168_13234_a_truncated_snapshot_is_not_used(cluster: Cluster, ke
 def test_rqlite_1561_rauthy_1204_a_restore_is_done_once(cluster: Cluster) -> None:
     """An automatic restore ran again at each restart, and replaced newer rows on the whole cluster."""
     wanted = request(cluster, at(cluster.frames[1].time_ns))
-    first = carry_out(wanted)
+    first = run_restore(wanted)
     before = sorted(str(path) for path in Path(cluster.root).rglob("*"))
     rows = rows_in(DISK, cluster.root)
     for _ in range(3):
-        again = carry_out(wanted)
+        again = run_restore(wanted)
         assert again.already and again.restored == first.restored
     assert sorted(str(path) for path in Path(cluster.root).rglob("*")) == before
     assert rows_in(DISK, cluster.root) == rows
@@ -233,7 +233,7 @@ def test_tidb_68857_36246_the_point_that_is_shown_can_be_restored(cluster: Clust
 
 
 def test_tidb_53648_the_report_says_what_was_reached(cluster: Cluster, tmp_path: Path) -> None:
-    report = carry_out(request(cluster, at(cluster.frames[2].time_ns), str(tmp_path / "to")))
+    report = run_restore(request(cluster, at(cluster.frames[2].time_ns), str(tmp_path / "to")))
     assert report.restored.reached_index == cluster.frames[2].last
     assert report.restored.reached_time_ns == cluster.frames[2].time_ns
     assert report.restored.rows == len(cluster.rows_at(cluster.frames[2].last)) and report.restored.digest
@@ -280,7 +280,7 @@ def test_foundationdb_1740_what_another_tool_aged_out_is_not_promised(tmp_path: 
         for place, window in enumerate(found):
             for index in {window.first_index, window.last_index}:
                 to = str(tmp_path / f"to-{number}-{place}-{index}")
-                carry_out(request(cluster, parse_target(until_index=index), to))
+                run_restore(request(cluster, parse_target(until_index=index), to))
                 assert rows_in(DISK, to) == cluster.rows_at(index)
         before = found[0].first_index - 1 if found else cluster.archived_end.last
         if before >= 0:
@@ -299,7 +299,7 @@ def test_rqlite_1551_a_restore_holds_a_segment_and_not_the_archive(tmp_path: Pat
     wanted = request(cluster, LATEST, str(tmp_path / "to"))
     tracemalloc.start()
     try:
-        carry_out(wanted)
+        run_restore(wanted)
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann.archive.targets import parse_target
-from tests.restore.test_restore import DISK, carry_out, request
+from tests.restore.test_restore import DISK, request, run_restore
 from tests.support.histories import Cluster, copy_tree, rows_in
 
 
@@ -33,8 +33,8 @@ def test_a_restore_into_a_mount_point(mounted: Path, tmp_path: Path) -> None:
     cluster.seal()
     copy_tree(DISK, cluster.root, str(mounted))
     cluster.root = str(mounted)
-    report = carry_out(request(parse_target(until_index=kept.last), cluster))
+    report = run_restore(request(parse_target(until_index=kept.last), cluster))
     assert rows_in(DISK, str(mounted)) == cluster.rows_at(kept.last)
     assert report.adopted is not None
     assert (mounted / "aside" / report.adopted.aside_id / "raft/vote").exists()
-    assert carry_out(request(parse_target(until_index=kept.last), cluster)).already
+    assert run_restore(request(parse_target(until_index=kept.last), cluster)).already

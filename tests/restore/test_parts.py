@@ -17,7 +17,7 @@ from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
 from neumann.wal.segment_file import intact_frames
 from tests.restore.test_damage import plan
-from tests.restore.test_restore import carry_out, request
+from tests.restore.test_restore import request, run_restore
 from tests.support.histories import Cluster, Rows, rows_in
 
 DISK = RealDisk()
@@ -51,7 +51,7 @@ def flip(path: Path, offset: int) -> None:
 
 
 def problems(cluster: Cluster) -> set[type[NeumannError]]:
-    return {type(error) for error in check_log(Catalog(DISK, cluster.archive), bodies=False).wrong}
+    return {type(error) for error in check_log(Catalog(DISK, cluster.archive), bodies=False).problems}
 
 
 def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Pat
 
 
 def restored_with(cluster: Cluster, node: Cluster, to: Path) -> Rows:
-    carry_out(request(parse_target(until="latest"), cluster, str(to), include_tail=node.root))
+    run_restore(request(parse_target(until="latest"), cluster, str(to), include_tail=node.root))
     return rows_in(DISK, str(to))
 
 

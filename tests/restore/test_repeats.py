@@ -12,7 +12,7 @@ from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError, RefusedByState
 from neumann.restore.plan import plan_restore
-from tests.restore.test_restore import by_time, carry_out, own, request
+from tests.restore.test_restore import by_time, own, request, run_restore
 from tests.support.histories import Cluster, make_env, rows_in
 
 DISK = RealDisk()
@@ -28,12 +28,12 @@ def test_to_goes_on_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> Non
     (to / "scratch" / "restore" / "store" / "half").write_text("written")
     (to / "lock").write_text("")
     wanted = request(parse_target(until_index=1), cluster, str(to))
-    assert not carry_out(wanted).already
-    assert carry_out(wanted).already
+    assert not run_restore(wanted).already
+    assert run_restore(wanted).already
     other = request(parse_target(until_index=2), cluster, str(to))
     for refused in (other, replace(wanted, again=True)):
         with pytest.raises(RefusedByState, match="not empty"):
-            carry_out(refused)
+            run_restore(refused)
     assert rows_in(DISK, str(to)) == cluster.rows_at(1)
 
 
@@ -45,14 +45,14 @@ def test_again_says_that_the_directory_has_gone_on(tmp_path: Path) -> None:
     cluster.put("mistake", 3)
     cluster.seal()
     wanted = request(parse_target(until_index=reached.last), cluster)
-    carry_out(wanted)
+    run_restore(wanted)
     rows = rows_in(DISK, cluster.root)
-    again = carry_out(wanted)
+    again = run_restore(wanted)
     assert again.already and not again.has_gone_on
     written = Cluster.restored(cluster, cluster.root, rows).put("since", 4)
-    again = carry_out(wanted)
+    again = run_restore(wanted)
     assert again.already and again.has_gone_on and again.end_index == written.last
-    anew = carry_out(replace(wanted, again=True, timeline=own(cluster)))
+    anew = run_restore(replace(wanted, again=True, timeline=own(cluster)))
     assert not anew.already and rows_in(DISK, cluster.root) == rows
 
 
@@ -77,21 +77,21 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
     cluster.put("b", 2)
     cluster.seal()
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r" if is_to else "")
-    carry_out(wanted)
+    run_restore(wanted)
     root = Path(wanted.to or wanted.data_dir)
     for path in root.glob(gone):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     left = sorted(root.rglob("*"))
     wanted = replace(wanted, target=parse_target(until_index=cluster.archived_end.last))
     with pytest.raises(RefusedByState, match=f"is not intact: .*{what}") as refused:
-        carry_out(wanted)
+        run_restore(wanted)
     assert sorted(root.rglob("*")) == left
     if is_to:
         assert "new directory" in refused.value.remedy
     else:
         assert "--again" in refused.value.remedy
-        assert not carry_out(replace(wanted, again=True)).already
-        assert rows_in(DISK, str(root)) == cluster.rows and carry_out(wanted).already
+        assert not run_restore(replace(wanted, again=True)).already
+        assert rows_in(DISK, str(root)) == cluster.rows and run_restore(wanted).already
 
 
 def test_a_restore_that_came_out_too_early_shows_the_way_on(tmp_path: Path) -> None:
@@ -101,19 +101,19 @@ def test_a_restore_that_came_out_too_early_shows_the_way_on(tmp_path: Path) -> N
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     frames = [cluster.put(f"k{number}", number) for number in range(6)]
     cluster.seal("good")
-    carry_out(request(parse_target(until_index=2), cluster))
+    run_restore(request(parse_target(until_index=2), cluster))
     left = own(cluster)
     found = plan_restore(make_env(DISK), request(by_time(frames[3].time_ns), cluster))
     assert found.path.origin[1] == 4
     for target in (parse_target(until_index=4), parse_target(until_name="good")):
         with pytest.raises(NeumannError) as refused:
-            carry_out(request(target, cluster))
+            run_restore(request(target, cluster))
         assert f"--timeline {left}" in refused.value.remedy and refused.value.exit_code in (2, 3)
     latest = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster))
     assert any(f"--timeline {left}" in note for note in latest.notes)
     beyond = request(parse_target(until_index=99), cluster)
     with pytest.raises(NeumannError) as refused:
-        carry_out(beyond)
+        run_restore(beyond)
     assert "--timeline" not in refused.value.remedy
-    carry_out(request(parse_target(until_index=4), cluster, timeline=left))
+    run_restore(request(parse_target(until_index=4), cluster, timeline=left))
     assert rows_in(DISK, cluster.root) == cluster.rows_at(4)

@@ -67,13 +67,13 @@ def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> R
     )
 
 
-def carry_out(wanted: Request, peers: Peers | None = None) -> RestoreReport:
+def run_restore(wanted: Request, peers: Peers | None = None) -> RestoreReport:
     env = make_env(DISK, peers=peers)
     return asyncio.run(restore(env, plan_restore(env, wanted)))
 
 
 def recover(target: Target, cluster: Cluster, to: str, **more: object) -> Rows:
-    report = carry_out(request(target, cluster, to, **more))
+    report = run_restore(request(target, cluster, to, **more))
     assert report.restored.rows == len(rows_in(DISK, to))
     return rows_in(DISK, to)
 
@@ -146,7 +146,7 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     cluster.put("mistake", 3)
     cluster.seal()
     wanted = request(by_time(reached.time_ns), cluster)
-    report = carry_out(wanted)
+    report = run_restore(wanted)
     assert not report.already and report.adopted is not None and report.adopted.aside_id
     rows = rows_in(DISK, cluster.root)
     assert {key for _, key in rows} == {"kept", "last"}
@@ -157,7 +157,7 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     assert base.configuration.voters == ("n1",) and base.point.term > cluster.term
     assert base.point.index >= reached.last + 10**9
     assert base.history.records[-1].fork_index == reached.last
-    again = carry_out(wanted)
+    again = run_restore(wanted)
     assert again.already and again.restored == report.restored
     assert len(list(Path(cluster.root, "aside").iterdir())) == 1
 
@@ -296,13 +296,13 @@ def test_a_living_cluster_and_a_locked_directory_are_refused(tmp_path: Path) -> 
     before = rows_in(DISK, cluster.root)
     for name, address in wanted.peers.items():
         with pytest.raises(InUse, match=f"{name} at {address}"):
-            carry_out(wanted, Peers({address: alive}))
+            run_restore(wanted, Peers({address: alive}))
     release = DISK.lock(Paths(cluster.root).lock)
     with pytest.raises(InUse):
-        carry_out(wanted)
+        run_restore(wanted)
     release()
     assert rows_in(DISK, cluster.root) == before
-    carry_out(
+    run_restore(
         wanted, Peers({"h2:7878": {**alive, "serves": False}, "h3:7878": {**alive, "cluster_id": b"x" * 16}})
     )
 
@@ -314,7 +314,7 @@ def test_a_restored_node_can_lead_whatever_vote_it_had(tmp_path: Path) -> None:
     cluster.seal()
     old = Vote(term=40, voted_for="n2", floor_term=7, floor_index=99)
     TwoSlotFile(DISK, cluster.paths.vote, encode_vote_slot, decode_vote).create(old)
-    carry_out(request(parse_target(until="latest"), cluster))
+    run_restore(request(parse_target(until="latest"), cluster))
     _, vote = decode_vote(Path(cluster.paths.vote).read_bytes(), "vote")
     assert (vote.floor_term, vote.floor_index) == (0, 0) and vote.voted_for in ("", "n1")
 
@@ -351,7 +351,7 @@ def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) 
     cluster.put("b", 1)
     cluster.seal()
     first = cluster.frames[0]
-    carry_out(request(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
+    run_restore(request(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None and base.point.term > 33
     age_s = (make_env(DISK).clock.wall_ns() - first.time_ns) // SECOND
@@ -362,7 +362,7 @@ def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 9)
     cluster.put("a", 1)
     cluster.seal()
-    carry_out(request(parse_target(until="latest"), cluster, f"{tmp_path}/r", as_new_cluster=True))
+    run_restore(request(parse_target(until="latest"), cluster, f"{tmp_path}/r", as_new_cluster=True))
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
     assert base.history.cluster_id != cluster.manifest.history.cluster_id
@@ -377,7 +377,7 @@ def test_to_refuses_a_directory_that_holds_something(tmp_path: Path) -> None:
     Path(tmp_path, "r").mkdir()
     Path(tmp_path, "r", "mine").write_text("")
     with pytest.raises(RefusedByState):
-        carry_out(request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
+        run_restore(request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
 
 
 def test_every_refusal_is_an_error_of_the_product(tmp_path: Path) -> None:
@@ -394,7 +394,7 @@ def test_start_paused_takes_no_writes_until_somebody_has_looked(tmp_path: Path) 
     cluster.put("a", 1)
     cluster.seal()
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r", start_paused=True)
-    carry_out(wanted)
+    run_restore(wanted)
     base = load_newest(DISK, Paths(f"{tmp_path}/r").store)
     assert base is not None and base.pause is not None and base.pause.owner == "wal-replay"
     child = Cluster.restored(cluster, f"{tmp_path}/r", rows_in(DISK, f"{tmp_path}/r"))
@@ -420,7 +420,7 @@ def test_the_tail_of_a_stopped_node_is_taken_only_where_it_is_asked_for(tmp_path
         plan = plan_restore(make_env(DISK), wanted)
         assert plan.path.cut.index == last.last
         assert f"entries {archived.last + 1}..{last.last} are from {cluster.paths.wal}" in plan.notes[-1]
-        carry_out(wanted)
+        run_restore(wanted)
         assert rows_in(DISK, to) == cluster.rows
     early = request(
         parse_target(until_index=archived.last), cluster, f"{tmp_path}/e", include_tail=cluster.root
@@ -473,7 +473,7 @@ def test_a_delta_restore_copies_only_what_is_missing_or_damaged(tmp_path: Path) 
         wanted = replace(
             request(parse_target(until="latest"), cluster, delta="not" not in case), data_dir=str(root)
         )
-        copies[case] = carry_out(wanted).copied_bytes
+        copies[case] = run_restore(wanted).copied_bytes
         assert rows_in(DISK, str(root)) == cluster.rows
     whole = (Path(backup, manifest.snapshot_id) / name).stat().st_size
     assert copies == {"whole": 0, "whole, not asked for": whole, "damaged": whole, "missing": whole}

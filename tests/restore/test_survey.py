@@ -16,7 +16,7 @@ from neumann.format.manifest import Archiving
 from neumann.restore.execute import restore
 from neumann.restore.path import survey
 from neumann.restore.plan import plan_restore
-from tests.restore.test_restore import DISK, carry_out, request
+from tests.restore.test_restore import DISK, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, make_env, segment_files
 
 LATEST = parse_target(until="latest")
@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> Cluster:
 def wrong_in(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
     """The errors in this repository. A restore to its end finds them too, or succeeds."""
     found = survey(DISK, Source(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
-    wrong = found.check.wrong + found.unreachable
+    wrong = found.check.problems + found.unreachable
     code = 0
     try:
         plan_restore(make_env(DISK), request(LATEST, cluster, restored_to))
@@ -72,7 +72,7 @@ def test_what_runs_names_is_named_once(cluster: Cluster, tmp_path: Path) -> None
 def test_a_parents_log_that_ends_before_the_fork(cluster: Cluster, tmp_path: Path) -> None:
     """The child's log is whole, but the parent's log before it is missing. With a snapshot of the child, that
     is no loss."""
-    carry_out(request(LATEST, cluster))
+    run_restore(request(LATEST, cluster))
     ends = segment_files(cluster.archive)[-2:]
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     child.wall_ns += 60 * SECOND
@@ -95,7 +95,7 @@ def test_nothing_to_begin_with(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_a_clone_has_no_empty_beginning(cluster: Cluster, tmp_path: Path) -> None:
-    carry_out(request(LATEST, cluster, f"{tmp_path}/clone", as_new_cluster=True))
+    run_restore(request(LATEST, cluster, f"{tmp_path}/clone", as_new_cluster=True))
     cluster.archive = f"{tmp_path}/other"
     DISK.make_dirs(cluster.archive)
     clone = Cluster.restored(cluster, f"{tmp_path}/clone", cluster.rows)
@@ -123,7 +123,7 @@ def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """Retention keeps its history file for ever. If that were a gap, the alarm would never end."""
-    carry_out(request(parse_target(until_index=4), cluster, f"{tmp_path}/first"))
+    run_restore(request(parse_target(until_index=4), cluster, f"{tmp_path}/first"))
     Cluster.restored(cluster, f"{tmp_path}/first", cluster.rows_at(4))
     wanted = request(LATEST, cluster, f"{tmp_path}/second", timeline=str(cluster.manifest.history.timeline))
     env = make_env(DISK, now_ns=T0 + 7200 * SECOND)
@@ -136,4 +136,4 @@ def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
     for path in segment_files(cluster.archive)[:6]:
         path.unlink()
     found = survey(DISK, Source(cluster.archive, snapshots))
-    assert found.check.wrong + found.unreachable == []
+    assert found.check.problems + found.unreachable == []

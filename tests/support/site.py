@@ -77,7 +77,7 @@ class Site:
         self.replaced: dict[str, str] = {}
         """Words of the page that are others here, such as the time of the accident."""
         self.environ: dict[str, str] = {}
-        self.wrong: list[str] = []
+        self.problems: list[str] = []
         """What printed something else than the page says: all of it, because one run takes long."""
         self.repository = root / "backup/backups/neumann"
         own = {section: keys for section, keys in sections.items() if section != "node"}
@@ -166,7 +166,7 @@ class Site:
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
             wanted = self.adapted(typed.printed, machine)
             if not pattern(wanted).fullmatch(out):
-                self.wrong.append(f"{where}printed\n{out}\nand not\n{wanted}")
+                self.problems.append(f"{where}printed\n{out}\nand not\n{wanted}")
             said.append(out)
         return "".join(said)
 

@@ -52,14 +52,14 @@ def run_seed(seed: int, base: str, targets: int = TARGETS_A_SEED) -> Counter[str
     return counted
 
 
-def _carry_out(request: Request) -> None:
+def _handle_ready(request: Request) -> None:
     env = make_env(DISK)
     asyncio.run(restore(env, plan_restore(env, request)))
 
 
 def _fork(world: Branches, root: str, counted: Counter[str]) -> None:
     parent, index = world.fork_point()
-    _carry_out(world.request(Target(TargetKind.INDEX, f"index {index}", index=index), parent.name, root))
+    _handle_ready(world.request(Target(TargetKind.INDEX, f"index {index}", index=index), parent.name, root))
     rows = rows_in(DISK, root)
     _require(rows == parent.cluster.rows_at(index), f"index {index} on {parent.name}: other rows", counted)
     world.add_child(parent, index, root, rows)
@@ -77,7 +77,7 @@ def _ask(world: Branches, target: Target, timeline: str, counted: Counter[str]) 
     to = f"{world.base}/asked"
     counted["targets"] += 1
     try:
-        _carry_out(world.request(target, timeline, to))
+        _handle_ready(world.request(target, timeline, to))
     except NeumannError as error:
         counted[f"exit {error.exit_code}"] += 1
         told = f"{what}: exit {error.exit_code} ({error}), and {expected.exit_code} is right"

@@ -22,7 +22,7 @@ from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
 from neumann.protection import Protection, jobs
-from neumann.restore.execute import carry_out
+from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import file_env
 from neumann.store.manifests import load_newest
@@ -191,7 +191,7 @@ class World:
             LATEST, own.data_dir, own.id, own.advertise, repo=self.location, segment_bytes=16384
         )
         plan = plan_restore(env, request)
-        carry_out(env, plan)
+        execute_plan(env, plan)
         store, live = Paths(own.data_dir).store, {}
         for ref in load_newest(disk, store).tables:
             for run in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():

@@ -13,7 +13,7 @@ from neumann.backup.copy import copy as copy_repository
 from neumann.backup.policy import DAY_NS
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.restoring import prepare
-from neumann.restore.execute import carry_out
+from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request
 from tests.campaigns.protection.scenario import new_key_file
 from tests.campaigns.sim.disk import SimDisk
@@ -91,6 +91,6 @@ class Site:
 def restore(root, target=LATEST, timeline=""):
     def work(env, repository):
         options = {"repo": repository.location, "timeline": timeline, "segment_bytes": SEGMENT_BYTES}
-        return carry_out(env, prepare(env, Request(target, root, "n1", "n1:7878", **options), repository))
+        return execute_plan(env, prepare(env, Request(target, root, "n1", "n1:7878", **options), repository))
 
     return work

@@ -1,0 +1,8 @@
+"""The commands that errors and the status tell an operator to run."""
+
+import shlex
+
+
+def admin_command(*words: object) -> str:
+    """A call of neumann-admin that can be pasted into a shell, whatever its paths and names contain."""
+    return shlex.join(["neumann-admin", *map(str, words)])
