@@ -1,1 +1,1 @@
-"""The archive of the log: the leader pushes segments, recovery reads them (architecture: The archive)."""
+"""The archive of the log: the leader pushes segments, recovery reads them (decisions: The archive)."""

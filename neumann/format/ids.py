@@ -56,7 +56,7 @@ class Member(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """Who stands for election: a node and its storage. A vote is for both (architecture: Membership)."""
+    """Who stands for election: a node and its storage. A vote is for both (decisions: Membership)."""
 
     node_id: str
     storage_id: bytes

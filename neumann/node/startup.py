@@ -1,6 +1,6 @@
 """What a starting node does, as one pure table: (disk, answers of the peers, flags) -> action.
 
-`decide` is the table. docs/internals/architecture.md explains it, `neumann --explain-start` prints its
+`decide` is the table. docs/internals/decisions.md explains it, `neumann --explain-start` prints its
 decision, and the tests have a case for each row. `look` reads the disk, node/formation.py asks the peers, and
 node/host.py carries the decision out.
 """

@@ -1,6 +1,6 @@
 """The follower's half of replication: match, truncate, append, acknowledge (raft paper figure 2).
 
-These are the frame rules (architecture: The log). Logs are compared only at frame ends, by index, term and
+These are the frame rules (decisions: The log). Logs are compared only at frame ends, by index, term and
 chain value. If the leader's log contradicts this one and no later term explains it, the node has diverged
 (R5): it stops, and cuts nothing.
 """

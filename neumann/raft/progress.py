@@ -10,7 +10,7 @@ back with an empty disk. The leader serves it like a learner, until it replaces 
 Meanwhile `counts` is False: what it has counts for no majority.
 
 Invariants: match_index < next_index, and both only stand at frame ends. match_index falls only if another
-incarnation answers, because only a restart can lose what was durable (architecture: The log), or if the
+incarnation answers, because only a restart can lose what was durable (decisions: The log), or if the
 member is about to give its state up.
 """
 

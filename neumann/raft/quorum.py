@@ -11,7 +11,7 @@ from enum import Enum
 from neumann.format.ids import Configuration, voters_wanted
 
 PARTNER_WAIT_MS = 60_000
-"""How long a learner waits for a second one, to keep the number of voters odd (architecture: Membership)."""
+"""How long a learner waits for a second one, to keep the number of voters odd (decisions: Membership)."""
 
 
 class Vote(Enum):

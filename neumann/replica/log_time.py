@@ -1,4 +1,4 @@
-"""Log time: what time the next frame gets, and how accurate it is (architecture: The log).
+"""Log time: what time the next frame gets, and how accurate it is (decisions: The log).
 
 The leader's clock gives the time, held to the median of the voters' clocks within a second. Log time never
 goes back: after a clock was ahead, it creeps by 1 ns a frame until true time has caught up. A marker records

@@ -1,4 +1,4 @@
-"""Restores a state from snapshots and the archived log (architecture: Recovery).
+"""Restores a state from snapshots and the archived log (decisions: Recovery).
 
 One engine serves point-in-time recovery, full restore and disaster recovery. It never starts a node.
 

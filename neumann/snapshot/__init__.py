@@ -1,4 +1,4 @@
-"""Published snapshots: made, checked, pruned, and fetched from a leader (architecture: The store).
+"""Published snapshots: made, checked, pruned, and fetched from a leader (decisions: The store).
 
 A published snapshot is a directory that is enough to restore a node. A node keeps it only to give it away;
 the node itself runs on store/.

@@ -1,6 +1,6 @@
 """The write-ahead log of one node: segments of frames, synced before anything is acknowledged.
 
-See architecture: The log. The event loop stages frames and never touches the disk. An I/O thread writes and
+See decisions: The log. The event loop stages frames and never touches the disk. An I/O thread writes and
 syncs what was staged, one batch at a time. After a crash, the sync mark alone decides what a bad frame means
 (classify.py).
 """

@@ -238,7 +238,7 @@ def test_an_unreachable_member_is_asked_only_once_a_heartbeat() -> None:
 
 
 def test_a_restarted_follower_is_asked_again_what_it_has() -> None:
-    """A restart may lose what was acknowledged (damage above the manifest, architecture: The log)."""
+    """A restart may lose what was acknowledged (damage above the manifest, decisions: The log)."""
     core = _leader([])
     take(core)
     _ok(core, "a", BASE)

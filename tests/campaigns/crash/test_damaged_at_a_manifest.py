@@ -1,4 +1,4 @@
-"""The log is damaged exactly where the newest manifest's point is (architecture: The log).
+"""The log is damaged exactly where the newest manifest's point is (decisions: The log).
 
 That touches no vote. The node goes back to the previous manifest, keeps a floor, and gets the rest from the
 leader. A node without peers refuses to start, and changes nothing.

@@ -1,7 +1,7 @@
 """Log matching, with the chain: an (index, term) identifies one frame end, and one whole log below it.
 
 A chain value covers everything before it, so two logs that agree on it agree on all of that. Comparing frame
-ends as they are appended is the whole check (raft paper, figure 3; architecture: The log).
+ends as they are appended is the whole check (raft paper, figure 3; decisions: The log).
 """
 
 from __future__ import annotations
