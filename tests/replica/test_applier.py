@@ -16,7 +16,7 @@ from neumann.config import Config, StoreConfig
 from neumann.env import Env, File
 from neumann.env.disk import RealDisk
 from neumann.format.command import VALUE, encode_put, pack_value, row_key
-from neumann.format.frame import Frame
+from neumann.format.frame import Frame, Kind
 from neumann.format.names import Paths
 from neumann.machine.state import MachineState
 from neumann.replica import applier
@@ -94,6 +94,8 @@ async def alone(root: Path, *commands: bytes) -> AsyncIterator[Alone]:
     env.disk = HeldDisk()
     one = Alone(config, env)
     try:
+        *one.frames, stop = one.frames  # a leader logs a marker when it stops: Replica.record_activity
+        assert stop.header.kind == Kind.MARKER and len(one.frames) == len(commands)
         yield one
     finally:
         one.close()
