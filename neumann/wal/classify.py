@@ -16,16 +16,16 @@ from typing import NamedTuple
 class Verdict(Enum):
     """What to do with the log. Nothing is cut without a copy.
 
-    WHOLE     continue
+    INTACT    continue
     TORN      cut what follows the end; it was never acknowledged
-    DAMAGED   cut it too, and keep a floor at the last frame that may have been acknowledged
+    CORRUPT   cut it too, and keep a floor at the last frame that may have been acknowledged
     LOST      the same, but that frame's position is unknown
     REFUSED   change nothing
     """
 
-    INTACT = "whole"
+    INTACT = "intact"
     TORN = "torn"
-    CORRUPT = "damaged"
+    CORRUPT = "corrupt"
     LOST = "lost"
     REFUSED = "refused"
 
@@ -90,7 +90,7 @@ ROWS = (
         "has another frame, or none, where the store's manifest names one: they are not of one node",
     ),
     Row(
-        "damaged below the mark",
+        "corrupt below the mark",
         lambda facts: facts.end_index < facts.mark_index and facts.tail_known,
         Verdict.CORRUPT,
         "is corrupt where it was once durable",
@@ -121,7 +121,7 @@ ROWS = (
         Verdict.TORN,
         "has a torn batch above the sync mark",
     ),
-    Row("whole", lambda _: True, Verdict.INTACT, "is whole"),
+    Row("intact", lambda _: True, Verdict.INTACT, "is intact"),
 )
 
 

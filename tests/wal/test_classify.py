@@ -22,16 +22,16 @@ INTACT = Facts(
 LOST = INTACT._replace(mark_found=False, tail_known=False)
 
 CASES = [
-    ("whole", INTACT, Verdict.INTACT),
-    ("whole", INTACT._replace(mark_index=50), Verdict.INTACT),
-    ("whole", INTACT._replace(mark_index=9, mark_found=False), Verdict.INTACT),
-    ("whole", INTACT._replace(mark_index=50, mark_found=False, mark_segment_lost=True), Verdict.INTACT),
+    ("intact", INTACT, Verdict.INTACT),
+    ("intact", INTACT._replace(mark_index=50), Verdict.INTACT),
+    ("intact", INTACT._replace(mark_index=9, mark_found=False), Verdict.INTACT),
+    ("intact", INTACT._replace(mark_index=50, mark_found=False, mark_segment_lost=True), Verdict.INTACT),
     ("torn batch", INTACT._replace(bytes_after=True), Verdict.TORN),
     ("torn batch", INTACT._replace(files_after=True), Verdict.TORN),
     ("torn batch", INTACT._replace(mark_index=50, bytes_after=True), Verdict.TORN),
-    ("damaged below the mark", INTACT._replace(mark_index=51, bytes_after=True), Verdict.CORRUPT),
-    ("damaged below the mark", INTACT._replace(mark_index=51, files_after=True), Verdict.CORRUPT),
-    ("damaged below the mark", INTACT._replace(mark_index=51, mark_found=False), Verdict.CORRUPT),
+    ("corrupt below the mark", INTACT._replace(mark_index=51, bytes_after=True), Verdict.CORRUPT),
+    ("corrupt below the mark", INTACT._replace(mark_index=51, files_after=True), Verdict.CORRUPT),
+    ("corrupt below the mark", INTACT._replace(mark_index=51, mark_found=False), Verdict.CORRUPT),
     ("ends below the mark", LOST._replace(mark_index=51), Verdict.LOST),
     ("ends below the mark", LOST._replace(mark_index=51, bytes_after=True), Verdict.LOST),
     ("mark's segment missing", LOST._replace(mark_index=50, mark_segment_lost=True), Verdict.LOST),
