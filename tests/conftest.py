@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support import ports, remotes
+from tests.support.quick import is_quick
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -23,6 +24,14 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--rewrite`; see tests/raft/test_scenarios.py."""
     parser.addoption("--rewrite", action="store_true", help="write down what the scenarios do now")
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests of tests/quick.txt."""
+    for item in items:
+        if is_quick(item.nodeid):
+            item.add_marker("quick")
 
 
 def pytest_collection_finish() -> None:

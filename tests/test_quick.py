@@ -1,0 +1,23 @@
+"""A test that is renamed or moved must not drop out of `scripts/test` unnoticed."""
+
+import re
+from pathlib import Path
+
+from tests.support.quick import EXCLUDED, INCLUDED, is_quick
+
+ROOT = Path(__file__).parents[1]
+
+
+def test_every_entry_exists():
+    for entry in INCLUDED + EXCLUDED:
+        path, name = re.match(r"([^:]+):*(\w*)", entry).groups()
+        assert (ROOT / path).exists(), entry
+        assert not name or f"def {name}(" in (ROOT / path).read_text(), entry
+
+
+def test_an_entry_selects_exactly_what_it_names():
+    assert is_quick("tests/wal/test_log.py::test_one[1]")
+    assert not is_quick("tests/walk/test_log.py::test_one")
+    assert is_quick("tests/backends/test_contract.py::test_deleting[directory]")
+    assert not is_quick("tests/backends/test_contract.py::test_deleting[ssh]")
+    assert not is_quick("tests/restore/test_mount_point.py::test_one")
