@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from itertools import pairwise, takewhile
 
 from neumann.query.columns import fold
@@ -31,11 +32,15 @@ def shield(sql: str) -> str:
     `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows. Through an alias, the
     subquery can also get a collation from earlier in the statement.
     """
-    tokens = list(words_of(sql))
-    words = [word for word, _ in tokens] + [""] * 4
+    words: list[str] = []
+    word_ends = array("L")  # each character may be a token, and an object for each takes 100 times its size
+    for word, end in words_of(sql):
+        words.append(word)
+        word_ends.append(end)
+    words += [""] * 4
     closing: dict[int, int] = {}
     with_comma = set[int]()  # the positions of closing parentheses
-    opened: list[int] = []
+    opened = array("L")
     comma = -1
     for at, word in enumerate(words):
         if word == ",":
@@ -57,5 +62,5 @@ def shield(sql: str) -> str:
         is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
         is_collated = collate < last and words[at + 2] in ("select", "values", "with", "(")
         if (at - 1 in with_comma or is_collated) and words[last] and not is_operand:
-            ends.add(tokens[last][1])
+            ends.add(word_ends[last])
     return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(ends), len(sql)]))
