@@ -5,7 +5,7 @@
         await db.put("cities", "berlin", {"population": 3_700_000})
         row = await db.get("cities", "berlin")
 
-Both return a `Store`. Errors are the classes of neumann.errors.
+Both return a `Store`. Only `neumann`, `neumann.sync` and `neumann.errors` are public.
 """
 
 from __future__ import annotations
@@ -17,51 +17,72 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from neumann.client import Change, Check, Client, Delete, Extend, Put, Row, Store
+    from neumann.backup.copy import CopyResult
+    from neumann.backup.drill import DrillResult
+    from neumann.backup.expire import Expiry
+    from neumann.backup.listing import BackupInfo, CopyInfo, Listing, TimelineInfo
+    from neumann.backup.manage import DeletedBackup, Pin
+    from neumann.backup.take import BackupResult
+    from neumann.backup.verify import Verification
+    from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
+    from neumann.client.rows import Operation
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
-    from neumann.env.local import StrPath
+    from neumann.env.owner import PathLike
     from neumann.errors import NeumannError
-    from neumann.format.status import ProtectionStatus, Status
-    from neumann.query.statement import QueryResult
-    from neumann.repository import Repository
+    from neumann.format.status import (
+        MemberStatus,
+        Problem,
+        ProtectionStatus,
+        RestorableWindow,
+        Status,
+        StepResult,
+        Verdict,
+    )
+    from neumann.past import PastState
+    from neumann.progress import Progress
+    from neumann.query.columns import SqlValue
+    from neumann.query.statement import Params, QueryResult
+    from neumann.repository import Repository, RestoreResult
+    from neumann.restore.path import Window
+    from neumann.wal.segment_file import RestorePoint
 
 __version__ = "0.3.0"
 
 __all__ = [
-    "Change",
-    "Check",
-    "Client",
-    "Delete",
-    "EmbeddedStore",
-    "Extend",
-    "NeumannError",
-    "ProtectionStatus",
-    "Put",
-    "QueryResult",
-    "Repository",
-    "Row",
-    "SharedStore",
-    "Status",
-    "Store",
-    "__version__",
-    "connect",
-    "open",
-]
+    "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "Delete",
+    "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Listing", "MemberStatus",
+    "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem", "Progress",
+    "ProtectionStatus", "Put", "QueryResult", "Repository", "RestorableWindow", "RestorePoint",
+    "RestoreResult", "Row", "SharedStore", "SqlValue", "Status", "StepResult", "Store", "TimelineInfo",
+    "Verdict", "Verification", "Window", "__version__", "connect", "open",
+]  # fmt: skip
 
-_HOMES = {
-    **dict.fromkeys(
-        ("Change", "Check", "Client", "Delete", "Extend", "Put", "Row", "Store"), "neumann.client"
-    ),
-    "EmbeddedStore": "neumann.embedded.in_process",
-    "NeumannError": "neumann.errors",
-    **dict.fromkeys(("ProtectionStatus", "Status"), "neumann.format.status"),
-    "QueryResult": "neumann.query.statement",
-    "SharedStore": "neumann.embedded.shared",
-    "Repository": "neumann.repository",
+_EXPORTS = {
+    "backup.copy": "CopyResult",
+    "backup.drill": "DrillResult",
+    "backup.expire": "Expiry",
+    "backup.listing": "BackupInfo CopyInfo Listing TimelineInfo",
+    "backup.manage": "DeletedBackup Pin",
+    "backup.take": "BackupResult",
+    "backup.verify": "Verification",
+    "client": "Change Check Client Delete Extend Held Put Row Store",
+    "client.rows": "Operation",
+    "embedded.in_process": "EmbeddedStore",
+    "embedded.shared": "SharedStore",
+    "env.owner": "PathLike",
+    "errors": "NeumannError",
+    "format.status": "MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict",
+    "past": "PastState",
+    "progress": "Progress",
+    "query.columns": "SqlValue",
+    "query.statement": "Params QueryResult",
+    "repository": "Repository RestoreResult",
+    "restore.path": "Window",
+    "wal.segment_file": "RestorePoint",
 }
-"""Name -> module, which is loaded at first use: a tool that needs no node or no client starts in half the
-time."""
+"""Module -> its public names. It is loaded at first use: a tool that needs no node or no client starts in
+half the time."""
 _MODULES = frozenset({"client", "embedded", "errors", "sync"})
 """Submodules that need no import of their own after `import neumann`."""
 
@@ -70,24 +91,25 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name in _MODULES:
             return importlib.import_module(f"{__name__}.{name}")
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        found = globals()[name] = getattr(importlib.import_module(_HOMES[name]), name)
-        return found
+        for module, names in _EXPORTS.items():
+            if name in names.split():
+                value = globals()[name] = getattr(importlib.import_module(f"{__name__}.{module}"), name)
+                return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__, *_MODULES})
 
 
 def open(
-    path: StrPath,
+    path: PathLike,
     *,
     node_id: str = "embedded",
     listen: str = "",
     advertise: str = "",
     peers: Mapping[str, str] | Sequence[str] | None = None,
     admin_listen: str = "",
-    protect: StrPath = "",
+    protect: PathLike = "",
     shared: bool | None = None,
     restore_if_missing: bool = False,
     wait_s: float = 30.0,
@@ -153,5 +175,5 @@ def connect(
     from neumann.env.tls import Credentials, client_context
 
     context = client_context(ca_file, cert_file, key_file) if ca_file or cert_file else None
-    found = [part.strip() for part in addresses.split(",") if part.strip()]
-    return Client(found, timeout_s, Credentials(token, context))
+    parts = [part.strip() for part in addresses.split(",") if part.strip()]
+    return Client(parts, timeout_s, Credentials(token, context))

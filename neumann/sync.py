@@ -34,7 +34,7 @@ from neumann.machine.outcome import index_of
 
 if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore
-    from neumann.env.local import StrPath
+    from neumann.env.owner import PathLike
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
 
@@ -251,14 +251,14 @@ def _close_in_process_stores() -> None:
 
 
 def open(
-    path: StrPath,
+    path: PathLike,
     *,
     node_id: str = "embedded",
     listen: str = "",
     advertise: str = "",
     peers: Mapping[str, str] | Sequence[str] | None = None,
     admin_listen: str = "",
-    protect: StrPath = "",
+    protect: PathLike = "",
     shared: bool | None = None,
     restore_if_missing: bool = False,
     wait_s: float = 30.0,

@@ -19,30 +19,12 @@ from typing import Any
 import click
 
 import neumann
-from neumann.backup.copy import CopyResult
-from neumann.backup.drill import DrillResult
-from neumann.backup.expire import Expiry
-from neumann.backup.listing import BackupInfo, Listing, TimelineInfo
-from neumann.backup.manage import DeletedBackup, Pin
-from neumann.backup.take import BackupResult
-from neumann.backup.verify import Verification
 from neumann.cli.call import Call
 from neumann.cli.commands import HEADINGS, group
 from neumann.cli.server import parser
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
-from neumann.format.status import (
-    MemberStatus,
-    Problem,
-    ProtectionStatus,
-    RestorableWindow,
-    Status,
-    StepResult,
-)
 from neumann.node.inputs import Input
-from neumann.past import PastState
-from neumann.repository import RestoreResult
-from neumann.restore.path import Window
 from neumann.server import kv, query
 from neumann.server.access import ANYBODY
 from neumann.server.admin import HANDLERS
@@ -50,20 +32,20 @@ from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.routes import Route, routes_of
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs/reference"
-_VALUES: tuple[Any, ...] = (
-    *(
-        neumann.Row,
-        neumann.Put,
-        neumann.Delete,
-        neumann.Check,
-        neumann.Extend,
-        neumann.Change,
-        neumann.QueryResult,
-    ),
-    *(BackupResult, Listing, BackupInfo, TimelineInfo, Window, Verification, DrillResult, RestoreResult),
-    *(Expiry, Pin, DeletedBackup, CopyResult),
-    *(Status, MemberStatus, ProtectionStatus, Problem, RestorableWindow, StepResult),
+_VALUES = (
+    *("Row", "Put", "Delete", "Check", "Extend", "Change", "Held", "QueryResult"),
+    *("BackupResult", "Listing", "BackupInfo", "TimelineInfo", "Window", "RestorePoint", "CopyInfo"),
+    *("Verification", "DrillResult", "RestoreResult", "Expiry", "Pin", "DeletedBackup", "CopyResult"),
+    *("Status", "MemberStatus", "ProtectionStatus", "Problem", "RestorableWindow", "StepResult"),
 )
+_ALIASES = {
+    "Operation": "one step of a batch",
+    "Params": "SQL parameters: the values for `?` in order, or for `:name`",
+    "SqlValue": "one column of a query's row",
+    "PathLike": "a path, or the location of a repository",
+    "Progress": "a callback that receives the work done and the total work",
+    "Verdict": "the overall state of a cluster",
+}
 _COMMON = tuple(field.name for field in fields(Call))
 
 
@@ -171,7 +153,7 @@ def exit_codes() -> Iterator[str]:
         + [(str(code), ", ".join(sorted(e.__name__ for e in by_code[code]))) for code in sorted(by_code)],
     )
     yield ""
-    yield "`cluster-status` exits 0 for SAFE, 1 for DEGRADED and 8 for DOWN."
+    yield "`status` exits 0 for SAFE, 1 for DEGRADED and 8 for DOWN."
 
 
 def errors() -> Iterator[str]:
@@ -202,14 +184,14 @@ def routes() -> Iterator[str]:
 
 
 def _route(route: Route) -> tuple[str, ...]:
-    asked = _names(route.query)
-    sent = "any JSON value" if isinstance(route.body, Input) else _names(route.body)
+    parameters = _names(route.query)
+    body = "any JSON value" if isinstance(route.body, Input) else _names(route.body)
     return (
         f"`{route.method} {route.plain_path}`",
         "" if route.role == ANYBODY else f"`{route.role}`",
         route.text,
-        asked,
-        sent,
+        parameters,
+        body,
     )
 
 
@@ -226,36 +208,36 @@ def keys() -> Iterator[str]:
     yield "the error names the nearest known one. A change takes effect at a restart. For a key with"
     yield "*reload*, `neumann-admin reload` or SIGHUP is enough."
     for section in fields(Config):
-        made: Any = section.default_factory
-        yield from ("", f"## {(inspect.getdoc(made) or '').partition(':')[0]}", "")
-        meaning = (inspect.getdoc(made) or "").partition(": ")[2]
+        section_type: Any = section.default_factory
+        yield from ("", f"## {(inspect.getdoc(section_type) or '').partition(':')[0]}", "")
+        meaning = (inspect.getdoc(section_type) or "").partition(": ")[2]
         yield meaning[:1].upper() + meaning[1:]
         yield ""
-        yield from table(("key", "default", "meaning"), map(key, fields(made)))
+        yield from table(("key", "default", "meaning"), map(key, fields(section_type)))
 
 
 def key(item: Field[Any]) -> tuple[str, str, str]:
-    facts: Mapping[str, Any] = item.metadata
+    metadata: Mapping[str, Any] = item.metadata
     default = [] if isinstance(item.default_factory, type) else item.default
-    parts = [facts["text"]]
-    if facts["choices"]:
-        parts.append("one of " + ", ".join(facts["choices"]))
-    if facts["reload"]:
+    parts = [metadata["text"]]
+    if metadata["choices"]:
+        parts.append("one of " + ", ".join(metadata["choices"]))
+    if metadata["reload"]:
         parts.append("*reload*")
     return (
         f"`{item.name}`",
-        f"`{_toml(default, facts)}`",
+        f"`{_toml(default, metadata)}`",
         "; ".join(part for part in parts if part),
     )
 
 
-def _toml(value: object, facts: Mapping[str, Any]) -> str:
+def _toml(value: object, metadata: Mapping[str, Any]) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    if facts["duration"]:
+    if metadata["duration"]:
         assert isinstance(value, float)
         return f'"{value / 86_400:g}d"' if value >= 86_400 else f'"{value:g}s"'
-    if facts["size"] and isinstance(value, int):
+    if metadata["size"] and isinstance(value, int):
         for unit, name in ((1 << 20, "MiB"), (1 << 10, "KiB")):
             if value and value % unit == 0:
                 return f'"{value // unit} {name}"'
@@ -281,15 +263,18 @@ def python() -> Iterator[str]:
     yield "The [Python guide](../guides/python.md) has examples. Failures are the classes of `neumann.errors`"
     yield "([errors](errors.md)). `neumann.sync.open` and `neumann.sync.connect` return a store with the same"
     yield "methods without `await`."
+    yield ""
+    yield "Only the modules `neumann`, `neumann.sync` and `neumann.errors` are public. Import the types on"
+    yield "this page from `neumann`; any other module can change in any release."
     for function in (neumann.open, neumann.connect):
         yield from ("", f"## `neumann.{function.__name__}`", *described(function))
-    for cls in (neumann.Store, neumann.Repository, PastState):
+    for cls in (neumann.Store, neumann.Repository, neumann.PastState):
         yield from ("", f"## `{cls.__name__}`", "", inspect.getdoc(cls) or "")
         for name, method in inspect.getmembers(cls, inspect.isfunction):
             if not name.startswith("_") and name != "source":
                 yield from ("", f"### `{cls.__name__}.{name}`", *described(method))
     yield from ("", "## Values and results")
-    for value in _VALUES:
+    for value in (getattr(neumann, name) for name in _VALUES):
         names = (
             [f.name for f in fields(value) if f.repr]
             if is_dataclass(value)
@@ -299,6 +284,19 @@ def python() -> Iterator[str]:
         listed = ", ".join(f"`{name}`" for name in (*names, *properties))
         yield from ("", f"### `{value.__name__}`", "", f"Fields: {listed}.", "")
         yield from ("```text", inspect.getdoc(value) or "", "```")
+    yield from ("", "## Type aliases", "")
+    yield from table(
+        ("name", "type", "meaning"),
+        (
+            (f"`{name}`", f"`{_unqualified(str(getattr(neumann, name)))}`", meaning)
+            for name, meaning in _ALIASES.items()
+        ),
+    )
+
+
+def _unqualified(annotation: str) -> str:
+    """Without the module names, which are not public. `os.PathLike` keeps its own."""
+    return re.sub(r"\b(?!os\.)(?:[a-z_]+\.)+(?=[A-Z])", "", annotation)
 
 
 def described(function: Any) -> Iterator[str]:
@@ -306,7 +304,7 @@ def described(function: Any) -> Iterator[str]:
     signature = inspect.signature(function)
     signature = signature.replace(parameters=[p for p in signature.parameters.values() if p.name != "self"])
     text = re.sub(r"(: |-> )([\"'])(.+?)\2(?=,| =|\)|$)", r"\1\3", str(signature))
-    text = re.sub(r"<function .*? at 0x\w+>", "...", text)
+    text = re.sub(r"<function .*? at 0x\w+>", "...", _unqualified(text))
     prefix = "await " if inspect.iscoroutinefunction(function) else ""
     wrapped = textwrap.fill(f"{prefix}{function.__name__}{text}", 100, subsequent_indent="    ")
     yield from ("", "```text", wrapped, "```", "", inspect.getdoc(function) or "")

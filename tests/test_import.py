@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import ast
+import collections.abc
+import contextlib
+import re
 import subprocess
 import sys
+import typing
+from importlib import import_module
+from pathlib import Path
 
 import pytest
 
+import neumann
 
-def test_the_modules_and_names_of_the_package_are_there_when_they_are_asked_for() -> None:
+REFERENCE = Path(__file__).parents[1] / "docs/reference/python.md"
+
+
+def test_the_modules_and_names_of_the_package_load_at_first_use() -> None:
     """Bug: `neumann.errors` was no attribute until something else had imported it, and dir() lacked Put."""
     code = """
 import sys, neumann
@@ -24,16 +35,44 @@ assert not hasattr(neumann, "nothing")
     assert done.returncode == 0, done.stderr
 
 
+def test_every_type_in_the_reference_can_be_imported_from_the_package() -> None:
+    page = REFERENCE.read_text()
+    documented = set(re.findall(r"^(?:#+|\|) `([A-Z]\w+)", page, re.MULTILINE))
+    annotations = re.findall(r"^```text\n((?:await )?\w+\(.*?)```", page, re.MULTILINE | re.DOTALL)
+    for name, listed in re.findall(r"^### `(\w+)`\n\nFields: (.*)", page, re.MULTILINE):
+        value = getattr(neumann, name)
+        for field in re.findall(r"\w+", listed):
+            annotation = value.__annotations__.get(field) or vars(value)[field].fget.__annotations__["return"]
+            annotations.append(getattr(annotation, "__forward_arg__", str(annotation)))
+    named = set(re.findall(r"\b[A-Z][a-z]\w*", " ".join(annotations)))
+    assert {"Held", "PastState", "Operation"} <= documented & named and "CopyInfo" in named
+    standard = {"None", "True", "False", *dir(typing), *dir(collections.abc), *dir(contextlib)}
+    assert (documented | (named - standard)) - set(neumann.__all__) == set()
+    assert [name for name in neumann.__all__ if not hasattr(neumann, name)] == []
+
+
+def test_a_type_checker_sees_the_same_names_as_a_program() -> None:
+    tree = ast.parse(Path(neumann.__file__).read_text())
+    block = next(node for node in tree.body if isinstance(node, ast.If))
+    imported = {
+        alias.name: getattr(import_module(node.module), alias.name)
+        for node in block.body
+        if node.module.startswith("neumann.")
+        for alias in node.names
+    }
+    assert imported == {name: getattr(neumann, name) for name in neumann.__all__ if name[0].isupper()}
+
+
 @pytest.mark.parametrize(
-    ("verb", "unneeded"),
+    ("command", "unneeded"),
     [
         ("push", {"asyncio", "http", "ssl", "neumann.node", "neumann.raft", "neumann.store"}),
         ("rows.data", {"asyncio", "neumann.node", "neumann.wal", "neumann.store"}),
     ],
 )
-def test_a_short_command_loads_only_what_it_needs(verb: str, unneeded: set[str]) -> None:
+def test_a_short_command_loads_only_what_it_needs(command: str, unneeded: set[str]) -> None:
     """An archive_command starts for each segment, and most of its time is that of its imports."""
-    code = f"import sys, neumann.cli.commands, neumann.cli.{verb}; print(*sys.modules)"
+    code = f"import sys, neumann.cli.commands, neumann.cli.{command}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert f"neumann.cli.{verb}" in done.stdout, done.stderr
+    assert f"neumann.cli.{command}" in done.stdout, done.stderr
     assert not unneeded & set(done.stdout.split())

@@ -20,7 +20,6 @@ from neumann.errors import ConfigError
 
 SOCKETS = RPC, HTTP, CONTROL = "rpc", "http", "control"
 NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
-StrPath = str | os.PathLike[str]
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
 _PATH_BYTES_MAX = 103  # 107 on Linux
