@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.options import local
-from tests.support.cli import NEUMANN, Server, run_admin
+from tests.support.cli import NEUMANN, Server, run_admin, until
+from tests.support.process import StartFailed
 
 
 def test_a_node_serves_while_nobody_can_take_its_log(tmp_path: Path) -> None:
@@ -35,11 +36,12 @@ def test_closed_streams_are_no_files_of_the_data(tmp_path: Path) -> None:
     server = Server(tmp_path)
     words = f"exec {NEUMANN} --config {server.config} --bootstrap >&- 2>&-"
     with subprocess.Popen(["/bin/sh", "-c", words]) as process:
-        while not server.serves():
+        try:
+            until(lambda: process.poll() is not None or server.serves())
             assert process.poll() is None
-            time.sleep(0.02)
-        streams = [str(Path(f"/proc/{process.pid}/fd/{number}").readlink()) for number in (1, 2)]
-        process.terminate()
+            streams = [str(Path(f"/proc/{process.pid}/fd/{number}").readlink()) for number in (1, 2)]
+        finally:
+            process.terminate()
     assert (streams, process.returncode) == (["/dev/null"] * 2, 0)
 
 
@@ -127,9 +129,11 @@ def test_systemd_learns_when_a_node_is_ready(tmp_path: Path) -> None:
         notify.bind(str(place))
         notify.settimeout(20)
         with subprocess.Popen(words, env=environ) as process:
-            assert notify.recv(100) == b"READY=1"
-            refused = subprocess.run(words, env=environ, capture_output=True, text=True)
-            process.terminate()
+            try:
+                assert notify.recv(100) == b"READY=1"
+                refused = subprocess.run(words, env=environ, capture_output=True, text=True)
+            finally:
+                process.terminate()
         assert process.returncode == 0
         notify.setblocking(False)
         with pytest.raises(BlockingIOError):
@@ -148,3 +152,11 @@ def test_a_broken_configuration_does_not_hide_a_running_node(
     assert ended.code == 0 and f"trying the node at {server.url.removeprefix('http://')}" in ended.err
     assert run_admin(("stats", "--config", tmp_path / "none"), {}, monkeypatch).code == 2
     assert run_admin(("fsck", "--config", broken), {}, monkeypatch).code == 2
+
+
+def test_a_server_that_is_not_healthy_in_time_is_not_left_running(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.support.cli.START_TIMEOUT_S", 0.0)
+    server = Server(tmp_path)
+    with pytest.raises(StartFailed):
+        server.start()
+    assert not server.is_running

@@ -10,11 +10,10 @@ from tests.support.cli import Server
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    running = Server(tmp_path_factory.mktemp("server"))
-    running.config.write_text(f"{running.config.read_text()}\n[limits]\nkey_bytes_max = {KEY_BYTES_MAX}\n")
-    running.start("--bootstrap")
-    yield running
-    assert running.stop() == 0
+    server = Server(tmp_path_factory.mktemp("server"))
+    server.config.write_text(f"{server.config.read_text()}\n[limits]\nkey_bytes_max = {KEY_BYTES_MAX}\n")
+    with server.running("--bootstrap"):
+        yield server
 
 
 def keys_of(ended):

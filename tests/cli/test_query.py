@@ -20,15 +20,14 @@ CITIES = {
 def cities(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A server with two cities in a snapshot, and one more in its log."""
     server = Server(tmp_path_factory.mktemp("cities"))
-    server.start("--bootstrap")
-    with pytest.MonkeyPatch.context() as patch:
-        environ = {"NEUMANN_ADMIN": server.url}
-        for key, value in CITIES.items():
-            assert run_admin(("put", "cities", key, json.dumps(value)), environ, patch).code == 0
-        assert run_admin(("snapshot",), environ, patch).code == 0
-        assert run_admin(("put", "cities", "paris", "{}"), environ, patch).code == 0
-    yield server
-    assert server.stop() == 0
+    with server.running("--bootstrap"):
+        with pytest.MonkeyPatch.context() as patch:
+            environ = {"NEUMANN_ADMIN": server.url}
+            for key, value in CITIES.items():
+                assert run_admin(("put", "cities", key, json.dumps(value)), environ, patch).code == 0
+            assert run_admin(("snapshot",), environ, patch).code == 0
+            assert run_admin(("put", "cities", "paris", "{}"), environ, patch).code == 0
+        yield server
 
 
 @pytest.fixture

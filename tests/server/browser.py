@@ -39,8 +39,13 @@ class Browser:
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         options = {"browserName": "chrome", "goog:chromeOptions": {"args": flags}}
         self._path = ""
-        self.until(lambda: self._ask("GET", "/status")["ready"])
-        session = self._ask("POST", "/session", {"capabilities": {"alwaysMatch": options}})
+        try:
+            self.until(lambda: self._ask("GET", "/status")["ready"])
+            session = self._ask("POST", "/session", {"capabilities": {"alwaysMatch": options}})
+        except BaseException:
+            self._driver.kill()
+            self._driver.wait()
+            raise
         self._path = f"/session/{session['sessionId']}"
 
     def __enter__(self) -> Self:

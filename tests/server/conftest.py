@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -86,9 +86,11 @@ def node_config(tmp_path: Path, free_ports: Callable[[int], list[int]]) -> Confi
 @asynccontextmanager
 async def serving(node_config: Config) -> AsyncIterator[Web]:
     """A node that serves while the block runs."""
-    node = await Node.start(node_config, real_env(), bootstrap=True)
-    server = await admin.serve(node, node_config)
-    try:
+    async with AsyncExitStack() as stack:
+        node = await Node.start(node_config, real_env(), bootstrap=True)
+        stack.push_async_callback(node.stop)
+        server = await admin.serve(node, node_config)
+        stack.push_async_callback(server.close)
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node, server)
             async with asyncio.timeout(10):
@@ -98,9 +100,6 @@ async def serving(node_config: Config) -> AsyncIterator[Web]:
                 while node.replica.raft.role == "leader" and not node.replica.leads:
                     await asyncio.sleep(0.01)
             yield client
-    finally:
-        await server.close()
-        await node.stop()
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import shutil
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -88,18 +88,15 @@ async def serving(config: Config, tokens: dict[str, str], files: Path) -> AsyncI
     """A node that serves HTTP and RPC."""
     guard = Access(load(real_env().disk, config))
     alone = replace(config, node=replace(config.node, peers={}))
-    node = await Node.start(alone, real_env(guard.tls), bootstrap=True)
-    node.take_config(config)
-    server = await rpc_server.serve(node, config.node.listen, guard)
-    reload = Reload(node, config, None, guard)
-    http = await admin.serve(node, config, reload)
-    try:
+    async with AsyncExitStack() as stack:
+        node = await Node.start(alone, real_env(guard.tls), bootstrap=True)
+        stack.push_async_callback(node.stop)
+        node.take_config(config)
+        stack.push_async_callback((await rpc_server.serve(node, config.node.listen, guard)).close)
+        reload = Reload(node, config, None, guard)
+        stack.push_async_callback((await admin.serve(node, config, reload)).close)
         await node.barrier()
         yield Closed(config, node, reload, tokens, files)
-    finally:
-        await http.close()
-        await server.close()
-        await node.stop()
 
 
 @pytest.fixture

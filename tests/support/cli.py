@@ -71,12 +71,23 @@ class Server:
         self._process: Process | None = None
 
     def start(self, *flags: str) -> None:
-        """Start it and wait until it serves."""
+        """Start it and wait until it serves. If that fails, the process is killed."""
         self._process = Process("n1", [NEUMANN, "--config", self.config, *flags], self.log)
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not self.serves():
-            assert self._process.exit_code() is None and time.monotonic() < deadline, self._process.log_tail()
-            time.sleep(0.02)
+        try:
+            self._process.wait_until(self.serves, START_TIMEOUT_S, "healthy")
+        except BaseException:
+            self._process.kill()
+            raise
+
+    @contextlib.contextmanager
+    def running(self, *flags: str) -> Iterator[Server]:
+        """Run it for the duration of a block. It is stopped even if the block fails."""
+        self.start(*flags)
+        try:
+            yield self
+        finally:
+            code = self.stop()
+        assert code == 0, self.log.read_text()
 
     def stop(self) -> int:
         """End it with SIGTERM; returns its exit code."""
@@ -95,7 +106,7 @@ class Server:
         return self._process.pid
 
     def serves(self) -> bool:
-        """Whether it answers that it is healthy."""
+        """Whether it reports that it is healthy."""
         try:
             with urllib.request.urlopen(f"{self.url}/health", timeout=5) as response:
                 return bool(response.status == 200)
@@ -116,7 +127,7 @@ def run_admin(
             patch.delenv(name)
         for name, value in environ.items():
             patch.setenv(name, value)
-        patch.setattr("neumann.env.priority.be_idle", lambda: None)  # this process goes on
+        patch.setattr("neumann.env.priority.be_idle", lambda: None)  # this process continues
         patch.setattr(sys, "argv", ["neumann-admin", *map(str, words)])
         patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
         with pytest.raises(SystemExit) as ended:
@@ -128,32 +139,28 @@ def run_admin(
 
 @pytest.fixture
 def admin(monkeypatch: pytest.MonkeyPatch) -> Admin:
-    """`admin("get", "t", "k")` runs a verb without a server to ask."""
+    """`admin("get", "t", "k")` runs a command without a server."""
     return lambda *words: run_admin(words, {}, monkeypatch)
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """One running server for the tests of a file."""
-    running = Server(tmp_path_factory.mktemp("server"))
-    running.start("--bootstrap")
-    yield running
-    assert running.stop() == 0, running.log.read_text()
+    with Server(tmp_path_factory.mktemp("server")).running("--bootstrap") as server:
+        yield server
 
 
 @pytest.fixture
 def ask(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
-    """`ask("get", "t", "k")` runs a verb at the running server."""
+    """`ask("get", "t", "k")` runs a command at the running server."""
     return lambda *words, stdin=b"": run_admin(words, {"NEUMANN_ADMIN": server.url}, monkeypatch, stdin)
 
 
 @pytest.fixture(scope="session")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
     """A stopped server. It has ten rows, two snapshots and a restore point, and has archived its log."""
-    root = tmp_path_factory.mktemp("stopped")
-    server = Server(root)
-    server.start("--bootstrap")
-    with pytest.MonkeyPatch.context() as patch:
+    server = Server(tmp_path_factory.mktemp("stopped"))
+    with server.running("--bootstrap"), pytest.MonkeyPatch.context() as patch:
         environ = {"NEUMANN_ADMIN": server.url}
         for number in range(10):
             assert run_admin(("put", "t", f"k{number}", number), environ, patch).code == 0
@@ -162,7 +169,6 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
             if number in (2, 6):
                 assert run_admin(("snapshot",), environ, patch).code == 0
         assert run_admin(("archive-flush",), environ, patch).code == 0
-    assert server.stop() == 0
     return server
 
 
@@ -179,7 +185,7 @@ def archive(stopped: Server, tmp_path: Path) -> Path:
 
 
 def until(is_so: Callable[[], bool]) -> None:
-    """Wait for something that comes by itself."""
+    """Wait for a condition."""
     deadline = time.monotonic() + WAIT_S
     while not is_so():
         assert time.monotonic() < deadline
