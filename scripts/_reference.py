@@ -20,7 +20,7 @@ import click
 
 import neumann
 from neumann.cli.call import Call
-from neumann.cli.commands import HEADINGS, group
+from neumann.cli.commands import COMMANDS, example_of, group
 from neumann.cli.server import parser
 from neumann.config import Config
 from neumann.errors import NeumannError, all_error_classes
@@ -110,11 +110,11 @@ def commands() -> Iterator[str]:
     yield "Every command has these options:"
     yield ""
     yield from flags(parameter for parameter in any_command.params if parameter.name in _COMMON)
-    for heading, examples in HEADINGS.items():
+    for heading, names in COMMANDS.items():
         yield from ("", f"### {heading}")
-        for name, example in examples.items():
+        for name in names:
             yield from ("", f"#### {name}", "")
-            yield from command_section(group.commands[name], example)
+            yield from command_section(group.commands[name], example_of(name))
 
 
 def command_section(command: click.Command, example: str) -> Iterator[str]:

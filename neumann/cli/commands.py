@@ -26,85 +26,97 @@ COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
 """If it is set, click answers a shell's question about completion and does nothing else."""
 _HELP_ALL = "neumann.help_all"
 
-HEADINGS: dict[str, dict[str, str]] = {
+COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     "Cluster": {
-        "status": "neumann-admin status",
-        "cluster-status": "neumann-admin cluster-status --wait 60 --for voters=3",
-        "cluster-info": "neumann-admin cluster-info --output metadata.json",
-        "member-list": "neumann-admin member-list --format json",
-        "member-add": "neumann-admin member-add n4=10.0.0.4:7878 --learner",
-        "member-promote": "neumann-admin member-promote n4",
-        "member-remove": "neumann-admin member-remove n1",
-        "leader-transfer": "neumann-admin leader-transfer --to n2",
-        "reload": "neumann-admin reload",
-        "config-check": "neumann-admin config-check /etc/neumann/config.toml",
-        "cert-create": "neumann-admin cert-create --dir certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
-        "token-create": "neumann-admin token-create nightly-backup backup --tokens-file tokens",
+        "status": ("neumann.cli.status", "$0"),
+        "cluster-status": ("neumann.cli.status", "$0 --wait 60 --for voters=3"),
+        "cluster-info": ("neumann.cli.cluster", "$0 --output metadata.json"),
+        "member-list": ("neumann.cli.cluster", "$0 --format json"),
+        "member-add": ("neumann.cli.cluster", "$0 n4=10.0.0.4:7878 --learner"),
+        "member-promote": ("neumann.cli.cluster", "$0 n4"),
+        "member-remove": ("neumann.cli.cluster", "$0 n1"),
+        "leader-transfer": ("neumann.cli.cluster", "$0 --to n2"),
+        "reload": ("neumann.cli.cluster", "$0"),
+        "config-check": ("neumann.cli.cluster", "$0 /etc/neumann/config.toml"),
+        "cert-create": ("neumann.cli.credentials", "$0 --dir certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3"),
+        "token-create": ("neumann.cli.credentials", "$0 nightly-backup backup --tokens-file tokens"),
     },
     "Data": {
-        "get": "neumann-admin get cities berlin",
-        "put": 'neumann-admin put cities berlin \'{"country": "DE"}\' --if-absent',
-        "delete": "neumann-admin delete cities berlin --if-revision 17",
-        "tables": "neumann-admin tables",
-        "scan": "neumann-admin scan cities --prefix ber --limit 10 --format json",
-        "watch": "neumann-admin watch cities --prefix ber",
-        "query": 'neumann-admin query "SELECT country, COUNT(*) FROM cities GROUP BY country"',
-        "delete-all": "neumann-admin delete-all cities --prefix DE/",
-        "export": "neumann-admin export cities --until 2024-01-15T10:30:00Z --output cities.jsonl",
-        "import": "neumann-admin import cities.jsonl --dry-run",
-        "stats": "neumann-admin stats | grep total_entries",
-        "pause-writes": 'neumann-admin pause-writes --max 10m --reason "full backup"',
-        "resume-writes": "neumann-admin resume-writes",
+        "get": ("neumann.cli.rows.data", "$0 cities berlin"),
+        "put": ("neumann.cli.rows.data", '$0 cities berlin \'{"country": "DE"}\' --if-absent'),
+        "delete": ("neumann.cli.rows.data", "$0 cities berlin --if-revision 17"),
+        "tables": ("neumann.cli.rows.data", "$0"),
+        "scan": ("neumann.cli.rows.data", "$0 cities --prefix ber --limit 10 --format json"),
+        "watch": ("neumann.cli.rows.data", "$0 cities --prefix ber"),
+        "query": ("neumann.cli.rows.query", '$0 "SELECT country, COUNT(*) FROM cities GROUP BY country"'),
+        "delete-all": ("neumann.cli.rows.data", "$0 cities --prefix DE/"),
+        "export": ("neumann.cli.rows.export", "$0 cities --until 2024-01-15T10:30:00Z --output cities.jsonl"),
+        "import": ("neumann.cli.rows.import_rows", "$0 cities.jsonl --dry-run"),
+        "stats": ("neumann.cli.rows.data", "$0 | grep total_entries"),
+        "pause-writes": ("neumann.cli.rows.data", '$0 --max 10m --reason "full backup"'),
+        "resume-writes": ("neumann.cli.rows.data", "$0"),
     },
     "Snapshots": {
-        "snapshot": "neumann-admin snapshot --timeout 120",
-        "snapshot-list": "neumann-admin snapshot-list --dir /mnt/backup/snapshots",
-        "restore-point": "neumann-admin restore-point before-upgrade",
+        "snapshot": ("neumann.cli.backups.snapshots", "$0 --timeout 120"),
+        "snapshot-list": ("neumann.cli.backups.snapshots", "$0 --dir /mnt/backup/snapshots"),
+        "restore-point": ("neumann.cli.backups.snapshots", "$0 before-upgrade"),
     },
     "Archive": {
-        "wal-push": "neumann-admin wal-push /var/lib/neumann/raft/wal/FILE.wal /mnt/backup/wal",
-        "wal-receive": "neumann-admin wal-receive backup:/backups/neumann/wal --status-interval 10",
-        "wal-list": "neumann-admin wal-list --repo /mnt/backup",
-        "wal-verify": "neumann-admin wal-verify --repo /mnt/backup --since 2024-01-01T00:00:00Z",
-        "wal-search": "neumann-admin wal-search --repo /mnt/backup --table cities --key berlin --op delete",
-        "archive-flush": "neumann-admin archive-flush --timeout 60",
-        "archive-check": "neumann-admin archive-check --repo /mnt/backup --timeout 60",
-        "archive-stop": 'neumann-admin archive-stop --reason "no archive any more" --yes',
+        "wal-push": ("neumann.cli.push", "$0 /var/lib/neumann/raft/wal/FILE.wal /mnt/backup/wal"),
+        "wal-receive": ("neumann.cli.receive", "$0 backup:/backups/neumann/wal --status-interval 10"),
+        "wal-list": ("neumann.cli.archive", "$0 --repo /mnt/backup"),
+        "wal-verify": ("neumann.cli.archive", "$0 --repo /mnt/backup --since 2024-01-01T00:00:00Z"),
+        "wal-search": (
+            "neumann.cli.archive",
+            "$0 --repo /mnt/backup --table cities --key berlin --op delete",
+        ),
+        "archive-flush": ("neumann.cli.archive", "$0 --timeout 60"),
+        "archive-check": ("neumann.cli.archive", "$0 --repo /mnt/backup --timeout 60"),
+        "archive-stop": ("neumann.cli.archive", '$0 --reason "no archive any more" --yes'),
     },
     "Backup": {
-        "backup": "neumann-admin backup --repo /mnt/backup --name before-upgrade",
-        "backup-create": "neumann-admin backup-create --repo /mnt/backup --name before-upgrade",
-        "verify": "neumann-admin verify --repo /mnt/backup --depth quick",
-        "backup-verify": "neumann-admin backup-verify latest --repo /mnt/backup --restore",
-        "drill": "neumann-admin drill --repo /mnt/backup --textfile /var/lib/node_exporter/neumann.prom",
-        "backup-list": "neumann-admin backup-list --repo /mnt/backup",
-        "backup-pin": "neumann-admin backup-pin latest --until 2025-01-31",
-        "backup-delete": "neumann-admin backup-delete before-upgrade --repo /mnt/backup",
-        "backup-copy": "neumann-admin backup-copy offsite:/backups/neumann",
-        "expire": "neumann-admin expire --confirm",
-        "timeline-retire": "neumann-admin timeline-retire 2-51d0 --repo /mnt/backup",
-        "key-create": "neumann-admin key-create /etc/neumann/backup.key",
-        "key-change": "neumann-admin key-change new.key --encryption-key-file old.key",
+        "backup": ("neumann.cli.backups.backup", "$0 --repo /mnt/backup --name before-upgrade"),
+        "backup-create": ("neumann.cli.backups.backup", "$0 --repo /mnt/backup --name before-upgrade"),
+        "verify": ("neumann.cli.backups.verify", "$0 --repo /mnt/backup --depth quick"),
+        "backup-verify": ("neumann.cli.backups.verify", "$0 latest --repo /mnt/backup --restore"),
+        "drill": (
+            "neumann.cli.backups.verify",
+            "$0 --repo /mnt/backup --textfile /var/lib/node_exporter/neumann.prom",
+        ),
+        "backup-list": ("neumann.cli.backups.retention", "$0 --repo /mnt/backup"),
+        "backup-pin": ("neumann.cli.backups.retention", "$0 latest --until 2025-01-31"),
+        "backup-delete": ("neumann.cli.backups.retention", "$0 before-upgrade --repo /mnt/backup"),
+        "backup-copy": ("neumann.cli.backups.retention", "$0 offsite:/backups/neumann"),
+        "expire": ("neumann.cli.backups.retention", "$0 --confirm"),
+        "timeline-retire": ("neumann.cli.backups.retention", "$0 2-51d0 --repo /mnt/backup"),
+        "key-create": ("neumann.cli.backups.keys", "$0 /etc/neumann/backup.key"),
+        "key-change": ("neumann.cli.backups.keys", "$0 new.key --encryption-key-file old.key"),
     },
     "Recovery": {
-        "restore": 'neumann-admin restore --repo /mnt/backup --until "10 minutes ago" --dry-run',
-        "wal-replay": "neumann-admin wal-replay --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run",
-        "backup-restore": "neumann-admin backup-restore --repo /mnt/backup --until-name before-upgrade --yes",
-        "init-cluster": "neumann-admin init-cluster --bootstrap --yes",
-        "rejoin": "neumann-admin rejoin --data-dir /var/lib/neumann --yes",
-        "aside-list": "neumann-admin aside-list",
-        "aside-return": "neumann-admin aside-return 2024-01-15T103000Z --yes",
-        "aside-delete": "neumann-admin aside-delete 2024-01-15T103000Z --yes",
+        "restore": ("neumann.cli.replay", '$0 --repo /mnt/backup --until "10 minutes ago" --dry-run'),
+        "wal-replay": ("neumann.cli.replay", "$0 --repo /mnt/backup --until 2024-01-15T10:30:00Z --dry-run"),
+        "backup-restore": ("neumann.cli.replay", "$0 --repo /mnt/backup --until-name before-upgrade --yes"),
+        "init-cluster": ("neumann.cli.recovery", "$0 --bootstrap --yes"),
+        "rejoin": ("neumann.cli.recovery", "$0 --data-dir /var/lib/neumann --yes"),
+        "aside-list": ("neumann.cli.aside", "$0"),
+        "aside-return": ("neumann.cli.aside", "$0 2024-01-15T103000Z --yes"),
+        "aside-delete": ("neumann.cli.aside", "$0 2024-01-15T103000Z --yes"),
     },
     "Check": {
-        "verify-checksums": "neumann-admin verify-checksums --data-dir /var/lib/neumann --content",
-        "inspect": "neumann-admin inspect FILE.wal --entries --limit 20",
+        "verify-checksums": (
+            "neumann.cli.checks.verify_checksums",
+            "$0 --data-dir /var/lib/neumann --content",
+        ),
+        "inspect": ("neumann.cli.checks.inspect", "$0 FILE.wal --entries --limit 20"),
     },
     "This program": {
-        "completion": "source <(neumann-admin completion bash)",
+        "completion": ("neumann.cli.commands", "source <($0 bash)"),
     },
 }
-"""Heading -> command -> example, in the order of `neumann-admin --help-all`."""
+"""Heading -> command -> (its module, an example), in the order of `neumann-admin --help-all`.
+In an example, $0 stands for the program and the command."""
+
+_BY_NAME = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
 
 COMMON = {
     "status": "Show the cluster, its members and its protection.",
@@ -121,69 +133,30 @@ COMMON = {
 }
 """What `neumann-admin --help` lists."""
 
-_MODULES = {
-    "Cluster": "neumann.cli.cluster",
-    "status": "neumann.cli.status",
-    "cluster-status": "neumann.cli.status",
-    "cert-create": "neumann.cli.credentials",
-    "token-create": "neumann.cli.credentials",
-    "Data": "neumann.cli.rows.data",
-    "query": "neumann.cli.rows.query",
-    "export": "neumann.cli.rows.export",
-    "import": "neumann.cli.rows.import_rows",
-    "Snapshots": "neumann.cli.backups.snapshots",
-    "Archive": "neumann.cli.archive",
-    "wal-push": "neumann.cli.push",
-    "wal-receive": "neumann.cli.receive",
-    "Backup": "neumann.cli.backups.backup",
-    "verify": "neumann.cli.backups.verify",
-    "backup-verify": "neumann.cli.backups.verify",
-    "drill": "neumann.cli.backups.verify",
-    "backup-list": "neumann.cli.backups.retention",
-    "backup-pin": "neumann.cli.backups.retention",
-    "backup-delete": "neumann.cli.backups.retention",
-    "backup-copy": "neumann.cli.backups.retention",
-    "expire": "neumann.cli.backups.retention",
-    "timeline-retire": "neumann.cli.backups.retention",
-    "key-create": "neumann.cli.backups.keys",
-    "key-change": "neumann.cli.backups.keys",
-    "Recovery": "neumann.cli.recovery",
-    "restore": "neumann.cli.replay",
-    "wal-replay": "neumann.cli.replay",
-    "backup-restore": "neumann.cli.replay",
-    "aside-list": "neumann.cli.aside",
-    "aside-return": "neumann.cli.aside",
-    "aside-delete": "neumann.cli.aside",
-    "verify-checksums": "neumann.cli.checks.verify_checksums",
-    "inspect": "neumann.cli.checks.inspect",
-    "completion": "neumann.cli.commands",
-}
-"""The module of a command, or else of its heading."""
-
 _NOT_SUGGESTED = ("backup-restore", "restore")
 """They replace a node's state, so they are not suggested for a misspelled command."""
+
+
+def example_of(name: str) -> str:
+    """A command line that shows how to use this command."""
+    return _BY_NAME[name][1].replace("$0", f"{PROGRAM} {name}")
 
 
 class _Commands(Mapping[str, click.Command]):
     """Name -> command, loaded from its module."""
 
-    def __init__(self) -> None:
-        self._modules = {
-            name: _MODULES.get(name) or _MODULES[heading]
-            for heading, examples in HEADINGS.items()
-            for name in examples
-        }
-
     def __getitem__(self, name: str) -> click.Command:
-        module = importlib.import_module(self._modules[name])
-        made = [command for found in vars(module).values() if isinstance(found, list) for command in found]
-        return next(c for c in made if isinstance(c, click.Command) and c.name == name)
+        module = importlib.import_module(_BY_NAME[name][0])
+        declared = [
+            command for value in vars(module).values() if isinstance(value, list) for command in value
+        ]
+        return next(c for c in declared if isinstance(c, click.Command) and c.name == name)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._modules)
+        return iter(_BY_NAME)
 
     def __len__(self) -> int:
-        return len(self._modules)
+        return len(_BY_NAME)
 
 
 class _Group(click.Group):
@@ -207,8 +180,7 @@ class _Group(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = super().get_command(ctx, cmd_name)
         if command is not None:
-            [example] = (examples[cmd_name] for examples in HEADINGS.values() if cmd_name in examples)
-            command.epilog = f"\b\nExample:\n  {example}"
+            command.epilog = f"\b\nExample:\n  {example_of(cmd_name)}"
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -217,9 +189,9 @@ class _Group(click.Group):
                 formatter.write_dl(list(COMMON.items()))
             formatter.write(f"\n{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n")
             return
-        for heading, examples in HEADINGS.items():
+        for heading, names in COMMANDS.items():
             with formatter.section(heading):
-                formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in examples])
+                formatter.write_dl([(name, self.commands[name].get_short_help_str(200)) for name in names])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -16,18 +16,18 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.cli import output
-from neumann.cli.commands import COMMON, COMPLETION_VARIABLE, HEADINGS, group
+from neumann.cli.commands import COMMANDS, COMMON, COMPLETION_VARIABLE, example_of, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.tools.verify_directory import verify_directory
 from tests.support.cli import Admin, Server
 from tests.support.cluster import BIN
 
-EXAMPLES = {name: example for verbs in HEADINGS.values() for name, example in verbs.items()}
+EXAMPLES = {name: example_of(name) for name in group.commands}
 
 
 def test_every_verb_stands_under_one_heading() -> None:
-    listed = [name for verbs in HEADINGS.values() for name in verbs]
+    listed = [name for verbs in COMMANDS.values() for name in verbs]
     assert sorted(listed) == sorted(group.commands)
 
 
@@ -44,7 +44,7 @@ def test_help(admin: Admin) -> None:
     assert len(short.splitlines()) <= 25 and "--help-all" in short
     assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
     assert all(f"\n  {name} " in text for name in group.commands)
-    assert [line for line in text.splitlines() if line.rstrip(":") in HEADINGS] == [f"{h}:" for h in HEADINGS]
+    assert [line for line in text.splitlines() if line.rstrip(":") in COMMANDS] == [f"{h}:" for h in COMMANDS]
     assert "The same as wal-replay." in text
     assert EXAMPLES["scan"] in admin("scan", "--help").out
 
