@@ -9,7 +9,6 @@ from neumann.client.arguments import text
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
-from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput, NotFound, WrongHistory
 from neumann.format.command import row_key, split_row_key, unpack_value
 from neumann.format.manifest import Manifest
@@ -111,29 +110,22 @@ class PastState:
 
 
 def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
-    """WrongHistory, with the plan closed, unless it reads the cluster of this data directory (R11)."""
+    """WrongHistory unless the plan reads the cluster of this data directory (R11)."""
     archived = plan.path.cut.history.cluster_id
-    try:
-        own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
-        if own != archived:
-            holds = f"cluster {own.hex()}" if own else "no cluster"
-            raise WrongHistory(
-                f"{root} holds {holds}, but {plan.request.repo} holds cluster {archived.hex()}",
-                remedy="name the repository of that directory with --repo",
-            )
-    except BaseException:
-        plan.prefetcher.close()
-        raise
+    own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
+    if own != archived:
+        holds = f"cluster {own.hex()}" if own else "no cluster"
+        raise WrongHistory(
+            f"{root} holds {holds}, but {plan.request.repo} holds cluster {archived.hex()}",
+            remedy="name the repository of that directory with --repo",
+        )
 
 
 def open_planned(env: Env, plan: Plan, progress: Progress | None = None) -> PastState:
-    """Replay to the target of a plan. The files are unlinked once they are open, so nothing stays behind."""
-    try:
-        with scratch_directory() as scratch:
-            manifest, _, _ = replay_into(env, plan, scratch, progress)
-            return _open(env.disk, scratch, manifest, plan.path.target.time_ns)
-    finally:
-        plan.prefetcher.close()
+    """Replay to the target of a plan from `planned_in_scratch`. The open files outlive their directory."""
+    root = plan.request.root
+    manifest, _, _ = replay_into(env, plan, root, progress)
+    return _open(env.disk, root, manifest, plan.path.target.time_ns)
 
 
 def open_snapshot(disk: Disk, directory: str) -> PastState:

@@ -11,11 +11,10 @@ from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.access import opened
 from neumann.backup.policy import Keep
-from neumann.backup.restoring import prepare
-from neumann.config import BackupConfig, NodeConfig
+from neumann.backup.restoring import planned, planned_in_scratch
+from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
-from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput
 from neumann.format.names import Paths
 from neumann.format.times import time_text
@@ -118,27 +117,25 @@ class Repository:
         root = absolute_path(path)
         with opened(self.location, self._key_file) as (env, files):
             check_links(root)
-            own = NodeConfig(id=node_id or _node_id_in(env, root))
-            request = Request(
-                _target(env, until, until_index, until_name, exclusive),
-                root,
-                own.id,
-                own.advertise,
-                repo=files.location,
-                timeline=timeline,
-                as_new_cluster=as_new_cluster,
-                again=again,
+            config = Config(node=NodeConfig(id=node_id or _node_id_in(env, root), data_dir=root))
+            target = _target(env, until, until_index, until_name, exclusive)
+            request = Request.of(
+                target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
             )
-            plan = prepare(env, request, files, dry_run=dry_run)
-            cut, base = plan.path.cut, plan.path.snapshot
-            planned = cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
-            if dry_run:
-                plan.prefetcher.close()
-                return RestoreResult(*planned, dry_run=True)
-            report = execute_plan(env, plan, progress)
+            with planned(env, request, files, dry_run=dry_run) as plan:
+                cut, base = plan.path.cut, plan.path.snapshot
+                state = (
+                    cut.index,
+                    cut.time_ns,
+                    base.manifest.snapshot_id if base.directory else "",
+                    plan.notes,
+                )
+                if dry_run:
+                    return RestoreResult(*state, dry_run=True)
+                report = execute_plan(env, plan, progress)
             give_to_owner(root)
         return RestoreResult(
-            *planned,
+            *state,
             rows=report.restored.rows,
             content_digest=report.restored.digest.hex(),
             timeline=str(report.restored.timeline),
@@ -159,12 +156,10 @@ class Repository:
         """The rows at a target of `restore`, read-only. Needs disk space in TMPDIR until it is closed."""
         from neumann.past import open_planned
 
-        with opened(self.location, self._key_file) as (env, files), scratch_directory() as empty:
+        with opened(self.location, self._key_file) as (env, files):
             target = _target(env, until, until_index, until_name, exclusive)
-            request = Request(
-                target, empty, _EMBEDDED, "", repo=files.location, timeline=timeline, as_new_cluster=True
-            )
-            return open_planned(env, prepare(env, request, files), progress)
+            with planned_in_scratch(env, target, files, timeline=timeline) as plan:
+                return open_planned(env, plan, progress)
 
     def expire(
         self,

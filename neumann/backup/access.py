@@ -1,4 +1,4 @@
-"""Opens a repository for one call of the library or one command."""
+"""Opens a repository, for the library, the commands and protection alike."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
-from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
 from neumann.errors import StorageFailed
 from neumann.runtime import file_env
@@ -15,14 +14,24 @@ from neumann.runtime import file_env
 _TOKEN_BYTES = 8
 
 
+def backends_of(env: Env) -> Backends:
+    """`Env` is below backends/, so it knows them only as readable files."""
+    assert isinstance(env.backends, Backends)
+    return env.backends
+
+
+def open_repository(env: Env, location: str, key_file: str) -> RepositoryFiles:
+    """The repository at `location`. Its connections belong to the backends of `env`."""
+    return RepositoryFiles(backends_of(env), location, env.entropy.token(_TOKEN_BYTES), key_file)
+
+
 @contextlib.contextmanager
 def opened(location: str, key_file: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
-    """The repository, and an Env that reaches it. An error of the operating system becomes StorageFailed."""
-    backends = Backends(RealDisk())
-    env = file_env(backends)
+    """The repository with an Env of its own, for one call of the library. OSError becomes StorageFailed."""
+    env = file_env()
     try:
-        yield env, RepositoryFiles(backends, location, env.entropy.token(_TOKEN_BYTES), key_file)
+        yield env, open_repository(env, location, key_file)
     except OSError as error:
         raise StorageFailed(f"{error.filename or location}: {error.strerror or error}") from error
     finally:
-        backends.close()
+        backends_of(env).close()

@@ -7,15 +7,13 @@ from dataclasses import dataclass
 from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.integrity import compare_rows
 from neumann.backup.repository import Backup, RepositoryFiles
-from neumann.backup.restoring import backup_target, prepare
+from neumann.backup.restoring import backup_target, planned_in_scratch
 from neumann.env.interfaces import Env
-from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, Corrupt, NotFound
 from neumann.format.restored import Restored
 from neumann.format.times import NS_PER_S
 from neumann.restore.execute import execute_plan
 from neumann.restore.path import Survey
-from neumann.restore.plan import Request
 from neumann.restore.replay import ContentSummary
 
 
@@ -68,21 +66,10 @@ def run_drill(env: Env, repository: RepositoryFiles, log: Survey, started_ns: in
 def _restore(
     env: Env, repository: RepositoryFiles, target: Target, timeline: str, *, without: str = ""
 ) -> Restored:
-    with scratch_directory() as scratch:
-        root = f"{scratch}/restored"
-        request = Request(
-            target,
-            root,
-            "drill",
-            "127.0.0.1:1",
-            repo=repository.location,
-            timeline=timeline,
-            to=root,
-            as_new_cluster=True,
-            repository_alone=True,
-            without=without,
-        )
-        return execute_plan(env, prepare(env, request, repository)).restored
+    with planned_in_scratch(
+        env, target, repository, timeline=timeline, repository_alone=True, without=without
+    ) as plan:
+        return execute_plan(env, plan).restored
 
 
 def _random_target(env: Env, log: Survey) -> Target | None:

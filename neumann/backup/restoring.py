@@ -6,41 +6,46 @@ records, where the names of backups are.
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from neumann.archive.catalog import restore_points
 from neumann.archive.targets import Target, TargetKind
 from neumann.backup.header_cache import known_segments, open_log
 from neumann.backup.repository import BACKUP, Backup, RepositoryFiles
+from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
-from neumann.errors import BadInput, Corrupt, NeumannError
+from neumann.env.owner import absolute_path
+from neumann.env.scratch import scratch_directory
+from neumann.errors import BadInput, Corrupt
 from neumann.format import names
 from neumann.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.restore.plan import Plan, Request, check_repository_alone, plan_restore
 
 
-def prepare(
+@contextlib.contextmanager
+def planned(
     env: Env,
     request: Request,
     repository: RepositoryFiles | None,
     *,
     cluster: ClusterView = NO_CLUSTER,
     dry_run: bool = False,
-) -> Plan:
-    """Plan a restore. Changes nothing. `repository` is `request.repo`, if that is set. The caller carries the
-    plan out, or closes its prefetcher.
+) -> Iterator[Plan]:
+    """Plan a restore, for use in a `with` block. Changes nothing. `repository` becomes `request.repo`.
 
     A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
     running `cluster` must reach all that the cluster has archived.
     """
-    asked = request.target
+    requested = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
     if repository is not None:
-        request = replace(request, known=known_segments(repository))
-    plan = plan_restore(env, request)
-    try:
-        if request.target != asked and plan.path.rejected:  # the log has other rows at that backup's index
-            raise plan.path.rejected[0]
+        request = replace(request, repo=repository.location, known=known_segments(repository))
+    with plan_restore(env, request) as plan:
+        if request.target != requested and plan.path.rejected:
+            raise plan.path.rejected[0]  # the log has other rows at that backup's index
         if dry_run:
             check_repository_alone(env, plan)
         if request.target.kind is TargetKind.LATEST and not request.timeline:
@@ -48,10 +53,21 @@ def prepare(
                 raise cluster.refusal
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
-    except NeumannError:
-        plan.prefetcher.close()
-        raise
-    return plan
+        yield plan
+
+
+@contextlib.contextmanager
+def planned_in_scratch(
+    env: Env, target: Target, repository: RepositoryFiles | None, data_dir: str = "", **options: Any
+) -> Iterator[Plan]:
+    """Plan a restore as a new cluster in a temporary directory, which the end of the `with` block removes.
+    The snapshots in `data_dir` may serve as its base. `options` are fields of `Request`."""
+    with scratch_directory() as scratch:
+        root = absolute_path(f"{scratch}/restored")
+        config = Config(node=NodeConfig(id="scratch", data_dir=data_dir or root))
+        request = Request.of(target, config, to=root, as_new_cluster=True, **options)
+        with planned(env, request, repository) as plan:
+            yield plan
 
 
 def backup_target(backup: Backup) -> tuple[Target, str]:

@@ -52,11 +52,11 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
             replaced = swap.return_aside(disk, root, aside_id, RealClock().wall_ns())
             give_to_owner(root)
     else:
-        place = find_node(call, NodeOptions(root))
-        report = begin(place, aside=found.path)
+        config = find_node(call, NodeOptions(root))
+        report = begin(config, aside=found.path)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
-        steps = [report.text, *next_steps(place)]
+        steps = [report.text, *next_steps(config)]
     if replaced:
         text += f"; set aside as {replaced}"
     call.show({"returned": aside_id, "aside": replaced}, lambda: "\n".join([text, *steps]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from neumann.backup.restoring import prepare
+from neumann.backup.restoring import planned_in_scratch
 from neumann.cli import output, settings
 from neumann.cli.call import Call
 from neumann.cli.options import (
@@ -18,11 +18,9 @@ from neumann.cli.options import (
     running_timeline,
 )
 from neumann.env.disk import RealDisk
-from neumann.env.scratch import scratch_directory
 from neumann.errors import BadInput
 from neumann.format.times import time_text
 from neumann.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
-from neumann.restore.plan import Request
 from neumann.runtime import file_env
 
 
@@ -52,30 +50,23 @@ def open_state(
 
 def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:
     """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
-
-    node = find_node(call, NodeOptions(data_dir), needed=False)
+    root = find_node(call, NodeOptions(data_dir), needed=False).node.data_dir
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinding removes the scratch directory
     with (
-        scratch_directory() as empty,
         open_archive(call, configured_repo(call, archive)) as (files, repository),
-    ):
-        request = Request(
+        planned_in_scratch(
+            env := file_env(files),
             target.parse(),
-            node.data_dir,
-            node.node_id,
-            node.address,
-            repo=repository.location if repository is not None else "",
+            repository,
+            root,
             wal_dir=local(archive.wal_dir),
             snapshot_dir=local(archive.snapshot_dir),
             timeline=target.timeline,
             running=running_timeline(call),
-            to=empty,
-            as_new_cluster=True,
-        )
-        env = file_env(files)
-        plan = prepare(env, request, repository)
-        if not (archive.repo or archive.wal_dir) and node.data_dir != node.config.node.data_dir:
-            check_same_cluster(env.disk, node.data_dir, plan)  # the repository is the configured node's
+        ) as plan,
+    ):
+        if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:
+            check_same_cluster(env.disk, root, plan)  # the repository is the configured node's
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")
         with output.progress("replaying", quiet=call.quiet) as progress:
             return open_planned(env, plan, progress)

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from neumann.restore.coverage import ClusterView
 
 _ASK_TIMEOUT_S = 3.0
-_TOKEN_BYTES = 8
 _ARCHIVE_OPTIONS = (
     click.option(
         "--repo", metavar="R", help="Repository with wal/ and snapshots/: DIR, HOST:PATH or s3://BUCKET/..."
@@ -186,8 +185,8 @@ def repo_option(function: Any) -> Any:
 @contextlib.contextmanager
 def open_repository(call: Call, repo: str | None, *, create: bool = False) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
-    from neumann.backup.repository import RepositoryFiles
-    from neumann.env.clock import RealEntropy
+    from neumann.backup import access
+    from neumann.runtime import file_env
 
     name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
     if not name:
@@ -195,7 +194,7 @@ def open_repository(call: Call, repo: str | None, *, create: bool = False) -> It
     with open_backends() as files:
         if create:
             files.backend(name).make_directory()
-        yield RepositoryFiles(files, name, RealEntropy().token(_TOKEN_BYTES), call.key_file)
+        yield access.open_repository(file_env(files), name, call.key_file)
 
 
 @contextlib.contextmanager
@@ -255,18 +254,9 @@ if_log_end_option = click.option(
 )
 
 
-class LocalNode(NamedTuple):
-    """A node on this machine: its directory, name and peers, and the configuration for its files."""
-
-    data_dir: str
-    node_id: str
-    address: str
-    peers: Mapping[str, str]
-    config: Config
-
-
-def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> LocalNode:
-    """The node to work on. ConfigError if it is `needed`, and its directory or name is unknown."""
+def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
+    """The configuration of the node to work on, with these options applied. ConfigError if the node is
+    `needed`, and its directory or name is unknown."""
     config = call.config or Config(node=NodeConfig(id=""))
     own = config.node
     if needed and node.data_dir is None and call.config is None:
@@ -275,8 +265,8 @@ def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> LocalNod
     node_id = node.node_id or own.id or _node_id_in(root)
     if needed and not node_id:
         raise ConfigError("this node has no name", remedy="give --node-id, or --config FILE")
-    peers = {name: address for name, address in own.peers.items() if name != node_id}
-    return LocalNode(root, node_id or "n1", node.advertise or own.advertise, peers, config)
+    own = replace(own, id=node_id or "n1", data_dir=root, advertise=node.advertise or own.advertise)
+    return replace(config, node=own)
 
 
 @contextlib.contextmanager

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from dataclasses import replace
 from typing import Any
 
 import click
@@ -15,7 +14,6 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import (
-    LocalNode,
     NodeOptions,
     changing,
     find_node,
@@ -62,10 +60,10 @@ def init_cluster(
         raise BadInput(
             "init-cluster creates a cluster with this node alone", remedy="confirm with --bootstrap"
         )
-    place = find_node(call, node)
+    config = find_node(call, node)
     if new_timeline and sys.stdin.isatty():
         call.confirm("Writes that only the other members have will be lost. Continue?", yes)
-    report = begin(place, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end)
+    report = begin(config, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end)
     body = {
         "did": report.outcome.value,
         "text": report.text,
@@ -76,42 +74,42 @@ def init_cluster(
         "content_digest": report.adopted.content.digest.hex() if report.adopted else None,
         "aside": report.adopted.aside_id if report.adopted else "",
     }
-    call.show(body, lambda: "\n".join([report.text, *next_steps(place)]))
+    call.show(body, lambda: "\n".join([report.text, *next_steps(config)]))
 
 
-def begin(place: LocalNode, **more: Any) -> engine.InitReport:
+def begin(config: Config, **more: Any) -> engine.InitReport:
     """Begin a cluster with this node, as `more` fields of the request say."""
     request = engine.InitRequest(
-        place.data_dir,
-        place.node_id,
-        place.address,
-        place.peers,
-        place.config.store.block_bytes,
-        place.config.wal.segment_bytes_max,
+        config.node.data_dir,
+        config.node.id,
+        config.node.advertise,
+        config.node.others,
+        config.store.block_bytes,
+        config.wal.segment_bytes_max,
         **more,
     )
-    with changing(place.data_dir):
-        report = asyncio.run(_init(request, place))
-        give_to_owner(place.data_dir)
+    with changing(config.node.data_dir):
+        report = asyncio.run(_init(request, config))
+        give_to_owner(config.node.data_dir)
     return report
 
 
-async def _init(request: engine.InitRequest, place: LocalNode) -> engine.InitReport:
-    env = real_env(tls_of(place.config.security))
+async def _init(request: engine.InitRequest, config: Config) -> engine.InitReport:
+    env = real_env(tls_of(config.security))
     try:
         return await engine.init_cluster(env, request)
     except Corrupt as error:
-        error.remedy = await remedy_elsewhere(env, _config(place)) or error.remedy
+        error.remedy = await remedy_elsewhere(env, config) or error.remedy
         raise
     finally:
         await env.net.close()
         await env.jobs.close()
 
 
-def next_steps(place: LocalNode) -> list[str]:
+def next_steps(config: Config) -> list[str]:
     """What to do after a cluster was begun with this node."""
     return [
-        f"next  {steps_after_bootstrap(place.node_id, place.peers)}",
+        f"next  {steps_after_bootstrap(config.node.id, config.node.others)}",
         "next  neumann-admin cluster-status",
     ]
 
@@ -124,20 +122,21 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
 
     Refused if the cluster may need that state.
     """
-    place = find_node(call, NodeOptions(call.data_dir(data_dir)), needed=False)
-    paths = Paths(place.data_dir)
+    config = find_node(call, NodeOptions(call.data_dir(data_dir)), needed=False)
+    root = config.node.data_dir
+    paths = Paths(root)
     size = sum(swap.tree_bytes(RealDisk(), directory) for directory in (paths.raft, paths.store))
-    call.confirm(f"Set raft/ and store/ of {place.data_dir} ({output.size(size)}) aside?", yes)
+    call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
     if _is_running(paths):
-        asked = {"data_dir": place.data_dir, "timeout_s": call.timeout_s}
-        body = call.node.post("/admin/rejoin", asked).body
+        request = {"data_dir": root, "timeout_s": call.timeout_s}
+        body = call.node.post("/admin/rejoin", request).body
         then = "the node joins as new"
     else:
-        with changing(place.data_dir):
+        with changing(root):
             aside_id = swap.rejoin(
-                RealDisk(), place.data_dir, RealClock().wall_ns(), lambda: asyncio.run(_may_rejoin(place))
+                RealDisk(), root, RealClock().wall_ns(), lambda: asyncio.run(_may_rejoin(config))
             )
-            give_to_owner(place.data_dir)
+            give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
         then = "start the node: it joins as new"
     call.show(body | {"bytes": size}, lambda: f"set aside as {body['path']} ({output.size(size)}); {then}")
@@ -151,15 +150,10 @@ def _is_running(paths: Paths) -> bool:
     return False
 
 
-async def _may_rejoin(place: LocalNode) -> None:
-    env = real_env(tls_of(place.config.security))
+async def _may_rejoin(config: Config) -> None:
+    env = real_env(tls_of(config.security))
     try:
-        await request_consent_offline(env, _config(place))
+        await request_consent_offline(env, config)
     finally:
         await env.net.close()
         await env.jobs.close()
-
-
-def _config(place: LocalNode) -> Config:
-    own = replace(place.config.node, id=place.node_id, data_dir=place.data_dir, advertise=place.address)
-    return replace(place.config, node=own)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from neumann.backup.repository import RepositoryFiles
-from neumann.backup.restoring import prepare
+from neumann.backup.restoring import planned
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import (
@@ -106,21 +106,15 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
     needed = not dry_run and not given["to"]
     archive, wal_dir = given["archive"], local(given["archive"].wal_dir)
     repo = configured_repo(call, archive)
-    place = find_node(call, given["node"], needed=needed)
-    return Request(
+    return Request.of(
         target,
-        place.data_dir,
-        place.node_id,
-        place.address,
-        {} if given["as_new_cluster"] else place.peers,
+        find_node(call, given["node"], needed=needed),
         repo=repo,
         wal_dir=wal_dir,
         snapshot_dir=local(archive.snapshot_dir),
         include_tail=local(given["include_tail"]),
         timeline=timeline,
         to=resolve_location(given["to"]),
-        block_bytes=place.config.store.block_bytes,
-        segment_bytes=place.config.wal.segment_bytes_max,
         index_jump=given["index_jump"],
         as_new_cluster=given["as_new_cluster"],
         start_paused=given["start_paused"],
@@ -128,7 +122,6 @@ def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
         again=given["again"],
         if_log_end=given["if_log_end"],
         jobs=given["jobs"] or 0,
-        protect=resolve_location(place.config.backup.protect),
     )
 
 
@@ -136,18 +129,15 @@ def _run(
     call: Call, env: Env, repository: RepositoryFiles | None, request: Request, dry_run: bool, yes: bool
 ) -> tuple[dict[str, Any], RestoreReport | None]:
     cluster = query_cluster(call) if dry_run or request.is_restore_test else NO_CLUSTER
-    plan = prepare(env, request, repository, cluster=cluster, dry_run=dry_run)
-    is_asked = bool(plan.set_aside_bytes) and sys.stdin.isatty() and not yes
-    if dry_run or is_asked:
-        plan.prefetcher.close()
-    facts = plan_json(plan)
-    if dry_run:
-        return facts, None
-    for line in plan_lines(facts):
-        call.note(line)
-    if is_asked:
-        call.confirm("Go on?", yes)
-    return facts, _handle_ready(env, plan, call)
+    with planned(env, request, repository, cluster=cluster, dry_run=dry_run) as plan:
+        facts = plan_json(plan)
+        if dry_run:
+            return facts, None
+        for line in plan_lines(facts):
+            call.note(line)
+        if plan.set_aside_bytes and sys.stdin.isatty():
+            call.confirm("Continue?", yes)
+        return facts, _execute(env, plan, call)
 
 
 def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> None:
@@ -178,7 +168,7 @@ def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> N
     call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
 
 
-def _handle_ready(env: Env, plan: Plan, call: Call) -> RestoreReport:
+def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:
     """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
     query."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from neumann.backends.base import Backend
-from neumann.backends.router import Backends
 from neumann.backup import expire, listing, retire, take, verify
+from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
@@ -34,7 +34,6 @@ if TYPE_CHECKING:  # a worker does not load the node
     from neumann.node.node import Node
 
 T_co = TypeVar("T_co", covariant=True)
-_TOKEN_BYTES = 8
 _LISTING = "listing"
 LARGE_FILES = 100
 """The listing of a repository with more log files is worth storing."""
@@ -133,7 +132,7 @@ class ListBackups:
 
     def stored(self, env: Env, config: BackupConfig) -> tuple[dict[str, Any], int] | None:
         """The cached document and its time, unless anything but the log has changed since. Blocks."""
-        repository = open_repository(env, config, config.repo)
+        repository = open_repository(env, config.repo, config.encryption_key_file)
         record = repository.read_cache(LOG, _LISTING)
         is_valid = record and record["version"] == self._version(repository)
         return (record["listing"], record["listed_ns"]) if is_valid else None
@@ -153,29 +152,17 @@ async def submit(env: Env, config: BackupConfig, location: str, job: Job[T_co], 
     return result
 
 
-def backends_of(env: Env) -> Backends:
-    """`Env` is below backends/, so it knows them only as readable files."""
-    assert isinstance(env.backends, Backends)
-    return env.backends
-
-
 def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
     """The backend at `location`, with the settings of [backup]. A directory need not exist."""
     return backends_of(env).repository(location, config.encryption_key_file)
-
-
-def open_repository(env: Env, config: BackupConfig, location: str) -> RepositoryFiles:
-    """The repository at `location`, with the settings of [backup]."""
-    return RepositoryFiles(
-        backends_of(env), location, env.entropy.token(_TOKEN_BYTES), config.encryption_key_file
-    )
 
 
 def perform(env: Env, params: Mapping[str, Any]) -> dict[str, bytes]:
     """The worker's side of `submit`."""
     config, location, job = pickle.loads(params["request"])
     try:
-        return {"result": pickle.dumps(job.run(open_repository(env, config, location), env))}
+        repository = open_repository(env, location, config.encryption_key_file)
+        return {"result": pickle.dumps(job.run(repository, env))}
     except OSError as error:
         raise storage_error(error) from error
     finally:

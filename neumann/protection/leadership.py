@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
+from neumann.backup.access import open_repository
 from neumann.backup.check_records import DRILL, Check
 from neumann.backup.policy import Keep
 from neumann.backup.repository import RepositoryFiles
@@ -97,7 +98,7 @@ class Leadership:
         return self._opened
 
     def _repository(self) -> RepositoryFiles:
-        return jobs.open_repository(self._node.env, self.settings, self.location)
+        return open_repository(self._node.env, self.location, self.settings.encryption_key_file)
 
     async def _keep_running(self, loop: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """An unexpected error is a bug. It must neither end protection nor leave the verdict SAFE."""

@@ -6,12 +6,12 @@ import asyncio
 import logging
 import math
 
+from neumann.backup.access import backends_of
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.status import ProtectionStatus
 from neumann.node import status
 from neumann.node.node import Node
 from neumann.protection.hedging import Calls
-from neumann.protection.jobs import backends_of
 from neumann.protection.leadership import Leadership
 from neumann.replica.context import Context
 from neumann.replica.replica import Replica

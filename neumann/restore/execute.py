@@ -129,8 +129,7 @@ def execute_plan(
     request, disk = plan.request, env.disk
     started_ns = env.clock.monotonic_ns()
     paths = Paths(request.root)
-    with contextlib.ExitStack() as cleanup:
-        cleanup.callback(plan.prefetcher.close)
+    with plan, contextlib.ExitStack() as cleanup:
         if request.to:
             _check_new(disk, paths, names.OURS)
         else:

@@ -10,13 +10,15 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
-from typing import NamedTuple
+from typing import Any, Self
 
 from neumann.archive import sources, timelines
 from neumann.archive.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.archive.targets import Target, TargetKind
+from neumann.backends.location import resolve
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import parallel_reads
+from neumann.config import Config
 from neumann.env.interfaces import Disk, Env, Files
 from neumann.errors import (
     ArchiveGap,
@@ -91,6 +93,22 @@ class Request:
                 remedy="start a relative path that contains a colon with ./",
             )
 
+    @classmethod
+    def of(cls, target: Target, config: Config, **options: Any) -> Request:
+        """A restore of the node that `config` describes. `options` are other fields."""
+        node, protect = config.node, config.backup.protect
+        return cls(
+            target,
+            node.data_dir,
+            node.id,
+            node.advertise,
+            {} if options.get("as_new_cluster") else node.others,
+            block_bytes=config.store.block_bytes,
+            segment_bytes=config.wal.segment_bytes_max,
+            protect=protect and resolve(protect),
+            **options,
+        )
+
     @property
     def root(self) -> str:
         """The directory that is restored."""
@@ -102,10 +120,11 @@ class Request:
         return self.as_new_cluster or bool(self.to)
 
 
-class Plan(NamedTuple):
-    """A restore that can be carried out. `notes` tell the operator what is left out, and why.
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A restore that can be executed. `notes` tell the operator what is left out, and why.
 
-    `prefetcher` has threads. `restore` closes it, and a caller that does not restore has to.
+    Leaving a `with` block stops the threads of `prefetcher`. They start again if the plan reads more.
     """
 
     request: Request
@@ -116,6 +135,12 @@ class Plan(NamedTuple):
     needed_bytes: int
     free_bytes: int
     prefetcher: Prefetcher
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.prefetcher.close()
 
     @property
     def fingerprint(self) -> bytes:
@@ -133,13 +158,12 @@ def plan_restore(env: Env, request: Request) -> Plan:
     Raises what `find_path` raises, NotFound for a missing location, and DiskFull if there is no disk space.
     """
     prefetcher = _prefetcher(env, request)
-    try:
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(prefetcher.close)
         plan = make_plan(env, request, prefetcher)
         _check_space(plan)
-        return plan
-    except BaseException:
-        prefetcher.close()
-        raise
+        on_error.pop_all()
+    return plan
 
 
 def _prefetcher(env: Env, request: Request) -> Prefetcher:
@@ -154,9 +178,9 @@ def check_repository_alone(env: Env, plan: Plan) -> None:
     request, directory = plan.request, plan.path.snapshot.directory
     if not request.repo or not directory.startswith(f"{request.data_dir}/"):
         return
-    prefetcher = _prefetcher(env, request)
     try:
-        alone = make_plan(env, replace(request, repository_alone=True), prefetcher)
+        with contextlib.closing(_prefetcher(env, request)) as prefetcher:
+            alone = make_plan(env, replace(request, repository_alone=True), prefetcher)
         if alone.path.origin != plan.path.origin:
             timeline, index = alone.path.origin
             raise ArchiveGap(f"it ends at index {index} of timeline {timeline}")
@@ -165,8 +189,6 @@ def check_repository_alone(env: Env, plan: Plan) -> None:
         here = f"here the restore can start from {directory}: the same command without --dry-run"
         error.remedy = "; ".join(filter(None, [error.remedy, here]))
         raise
-    finally:
-        prefetcher.close()
 
 
 def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:

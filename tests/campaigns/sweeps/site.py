@@ -12,7 +12,7 @@ from neumann.backup import access, verify
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.policy import DAY_NS
 from neumann.backup.repository import RepositoryFiles
-from neumann.backup.restoring import prepare
+from neumann.backup.restoring import planned
 from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request
 from tests.campaigns.protection.scenario import new_key_file
@@ -72,8 +72,7 @@ class Site:
         """`work(env, repository)` in a new process, as the library and the commands call it."""
         env = self.env(fault, now_ns)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(access, "Backends", lambda disk: env.backends)
-            patch.setattr(access, "file_env", lambda backends: env)
+            patch.setattr(access, "file_env", lambda: env)
             patch.setattr(verify, "sleep", lambda seconds: None)
             with access.opened(self.location, self.key_file) as (_, repository):
                 return work(env, repository)
@@ -90,7 +89,8 @@ class Site:
 
 def restore(root, target=LATEST, timeline=""):
     def work(env, repository):
-        options = {"repo": repository.location, "timeline": timeline, "segment_bytes": SEGMENT_BYTES}
-        return execute_plan(env, prepare(env, Request(target, root, "n1", "n1:7878", **options), repository))
+        options = {"timeline": timeline, "segment_bytes": SEGMENT_BYTES}
+        with planned(env, Request(target, root, "n1", "n1:7878", **options), repository) as plan:
+            return execute_plan(env, plan)
 
     return work
