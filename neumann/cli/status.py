@@ -14,9 +14,10 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.cluster import position
 from neumann.errors import BadInput, NeumannError, Unavailable
-from neumann.format.status import ProtectionStatus, Status, StepResult
+from neumann.format.status import Problem, ProtectionStatus, Status, StepResult, assess
 
-_POLL_S = 0.2
+_POLL_S, _REPOSITORY_POLL_S = 0.2, 2.0
+_REPOSITORY_STEP = "repository"
 _READ_TIMEOUT_S = 5.0
 _EXPIRES_SOON_S = 30 * 86_400
 _EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
@@ -47,17 +48,21 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     """
     is_goal, deadline = _condition(goal), time.monotonic() + wait_s
     while True:
+        is_last, pause_s = time.monotonic() >= deadline, _POLL_S
         try:
             report = Status(call.node.get("/admin/status").body)
-            if (is_reached := is_goal(report)) or time.monotonic() >= deadline:
-                break
         except Unavailable:
             if time.monotonic() >= deadline:
                 raise
-        time.sleep(_POLL_S)
-    _check_repo(call, report)
+        else:
+            if is_last or is_goal(report):
+                _check_repo(call, report)  # may turn SAFE into DEGRADED
+                if is_last or is_goal(report):
+                    break
+                pause_s = _REPOSITORY_POLL_S
+        time.sleep(max(0.0, min(pause_s, deadline - time.monotonic())))
     call.show(report, lambda: _status_text(report))
-    if wait_s and not is_reached:
+    if wait_s and not is_goal(report):
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
     if not (wait_s and goal != "healthy"):
         click.get_current_context().exit(_EXIT[report.verdict])
@@ -79,15 +84,16 @@ def _check_repo(call: Call, report: Status) -> None:
     repo, archive = call.config.backup.repo if call.config else "", report.get("archive") or {}
     if not repo or "repo" in archive or not archive.get("recoverable_until"):
         return
-    found: list[dict[str, Any]] = []
-    reading = threading.Thread(target=lambda: found.append(_read_repo(call, report)), daemon=True)
+    results: list[dict[str, Any]] = []
+    reading = threading.Thread(target=lambda: results.append(_read_repo(call, report)), daemon=True)
     reading.start()
     reading.join(_READ_TIMEOUT_S)
-    result = found[0] if found else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run wal-verify"}
+    result = results[0] if results else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run wal-verify"}
     remedy = result.pop("remedy", "")
     archive["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
-    if remedy and report.verdict == "SAFE":
-        report.update(verdict="DEGRADED", reason=result["error"], remedy=remedy)
+    if remedy and report.verdict != "DOWN":
+        problem = Problem(_REPOSITORY_STEP, result["error"], remedy)
+        report.update(assess([*report.problems, problem], report.get("redundancy", "")))
 
 
 def _read_repo(call: Call, report: Status) -> dict[str, Any]:
@@ -107,9 +113,10 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
 
 def _rows(report: Status) -> Iterator[tuple[str, str]]:
     """The lines of `status`."""
-    cause, _, redundancy = report.reason.rpartition("; ") if report.leader else (report.reason, "", "")
-    yield "cluster:", ", ".join(filter(None, (report.verdict, redundancy)))
-    yield from [("cause:", cause)] * bool(cause)
+    summary = report.reason if report.verdict == "SAFE" else report.get("redundancy")
+    yield "cluster:", f"{report.verdict}, {summary}" if summary else report.verdict
+    if report.verdict != "SAFE":
+        yield "cause:", "; ".join(problem.cause for problem in report.problems) or report.reason
     for number, member in enumerate(report.get("members", ())):
         yield "" if number else "members:", _member_line(member)
     protection = report.protection
@@ -119,7 +126,8 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
     elif reach := _archive_reach(report):
         yield "protection:", reach
     yield from (("warning:", warning) for warning in _warnings(report))
-    yield from [("remedy:", report.remedy)] * bool(report.remedy)
+    if report.remedy:
+        yield "remedy:", report.remedy
 
 
 def _status_text(body: dict[str, Any]) -> str:
@@ -132,13 +140,14 @@ def _status_text(body: dict[str, Any]) -> str:
         lines.append(f"archive  through {output.count(archive['through'])}")
     if archive.get("on") and "backlog_segments" in archive:  # only the leader knows
         lines[-1] += f", {archive['backlog_segments']} files waiting, lag {archive['lag_seconds']:.0f} s"
-        lines[-1] += f", last {archive['last_file']} at {archive['last_success']}" * bool(
-            archive["last_file"]
-        )
+        if archive["last_file"]:
+            lines[-1] += f", last {archive['last_file']} at {archive['last_success']}"
     if archive.get("last_error"):
         lines.append(f"archive  last failure at {archive['last_failure']}: {archive['last_error']}")
-    lines += [f"backups  {_backups(protection)}"] if protection else []
-    lines += [f"remedy: {report.remedy}"] * bool(report.remedy)
+    if protection:
+        lines.append(f"backups  {_backups(protection)}")
+    if report.remedy:
+        lines.append(f"remedy: {report.remedy}")
     return "\n".join(map(output.one_line, lines))
 
 
@@ -153,7 +162,7 @@ def _backups(protection: ProtectionStatus) -> str:
         if result is None:
             return "never"
         age = output.duration(max(0.0, time.time() - result.time_ns / 1e9))
-        return f"{'FAILED ' * bool(result.error)}{age} ago"
+        return f"FAILED {age} ago" if result.error else f"{age} ago"
 
     results = protection.last_backup, protection.last_verification, protection.last_drill
     return "taken {}, verified {}, drill {}".format(*map(when, results))
@@ -170,7 +179,8 @@ def _archive_reach(report: Status) -> str:
         return f"archived up to {age} ago, not checked: [backup] repo is not set"
     if repo["windows"]:
         return f"{repo['place']} is restorable up to {repo['windows'][-1]['last_time']} ({age} ago)"
-    return "" if repo["error"] == report.reason else f"{repo['place']}: {repo['error']}"
+    is_shown = any(problem.step == _REPOSITORY_STEP for problem in report.problems)
+    return "" if is_shown else f"{repo['place']}: {repo['error']}"
 
 
 def _warnings(report: Status) -> Iterator[str]:

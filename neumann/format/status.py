@@ -5,7 +5,7 @@ Times are nanoseconds since 1970 here, with 0 for "never", and RFC 3339 text or 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any, Literal, cast
@@ -105,7 +105,7 @@ class ProtectionStatus:
         )
         return cls(
             body["repository"],
-            tuple(Problem(one["step"], one["cause"], one["remedy"]) for one in body["problems"]),
+            _problems_from_json(body["problems"]),
             window,
             body["lag_seconds"],
             body["lag_limit_seconds"],
@@ -149,6 +149,13 @@ class Status(dict[str, Any]):
         return str(self.get("remedy", ""))
 
     @property
+    def problems(self) -> tuple[Problem, ...]:
+        """Every cause of DEGRADED. A 0.3.0 leader reports them as one, with the step "unknown"."""
+        if "problems" not in self and self.verdict == "DEGRADED":
+            return (Problem("unknown", self.reason, self.remedy),)
+        return _problems_from_json(self.get("problems", ()))
+
+    @property
     def leader(self) -> str:
         """The node id of the leader; "" if there is none."""
         return str(self.get("leader", ""))
@@ -173,6 +180,26 @@ class Status(dict[str, Any]):
         """None without `protect`, and while there is no leader."""
         body = self.get("protection")
         return ProtectionStatus.from_json(body) if body else None
+
+
+def assess(problems: Sequence[Problem], redundancy: str) -> Status:
+    """The verdict of a cluster that has a leader. The remedy is that of the first problem."""
+    return Status(
+        verdict="DEGRADED" if problems else "SAFE",
+        reason="; ".join(filter(None, [*(problem.cause for problem in problems), redundancy])),
+        remedy=problems[0].remedy if problems else "",
+        problems=[asdict(problem) for problem in problems],
+        redundancy=redundancy,
+    )
+
+
+def down(reason: str, remedy: str) -> Status:
+    """The verdict of a node that cannot reach a leader."""
+    return Status(verdict="DOWN", reason=reason, remedy=remedy, problems=[], redundancy="")
+
+
+def _problems_from_json(problems: Sequence[Mapping[str, str]]) -> tuple[Problem, ...]:
+    return tuple(Problem(one["step"], one["cause"], one["remedy"]) for one in problems)
 
 
 def _result_to_json(result: StepResult | None) -> dict[str, Any] | None:

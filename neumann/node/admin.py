@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from neumann.errors import BadInput, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
+from neumann.format.status import down
 from neumann.node import operations, published, status
 from neumann.node.counting import SnapshotCounts
 from neumann.node.forwarding import LEADER_WAIT_S, LeaderCalls
@@ -215,11 +216,10 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
         report = await admin.on_leader("status", {}, leader_wait_s=0.5)
     except (Unavailable, OutcomeUnknown):
         if host.replica is None:
-            report = {"verdict": "DOWN", "reason": host.decision.reason, "remedy": host.decision.remedy}
+            report = down(host.decision.reason, host.decision.remedy)
         else:
             _, reason, remedy = host.serving()
-            down = {"verdict": "DOWN", "reason": reason, "remedy": remedy}
-            report = status.cluster_status(host.replica) | down
+            report = status.cluster_status(host.replica) | down(reason, remedy)
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}

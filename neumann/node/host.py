@@ -501,7 +501,8 @@ class Host:
         """What this node says of itself to a peer that asks."""
         serves, is_ending = self.serving()[0], self.guard.is_ending
         report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
-        return report | {"problems": status.own_problems(self.replica) if self.replica is not None else []}
+        problems = status.own_problems(self.replica) if self.replica is not None else []
+        return report | {"problems": [(problem.cause, problem.remedy) for problem in problems]}
 
     def not_serving(self) -> NeumannError:
         """The error for a request that this node can't serve now."""

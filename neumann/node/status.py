@@ -8,14 +8,14 @@ server/metrics.py exports them.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, NamedTuple
+from typing import Any
 
 from neumann.archive.archiver import Archiver
 from neumann.config import hide
 from neumann.errors import DiskFull
 from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
-from neumann.format.status import Problem, ProtectionStatus, Verdict
+from neumann.format.status import Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
 from neumann.raft.quorum import majority
 from neumann.replica.metrics import Metrics
@@ -26,6 +26,8 @@ HELD = "this cluster was restored from another cluster's backup, and archiving h
 HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-check --begin"
 
 _WAIT = "wait: neumann-admin cluster-status --wait 300"
+_START = "start {}, or check the network; a lost disk may stay empty"
+_FREE_SPACE = "free disk space on {}; see neumann-admin aside-list"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
 _REPAIR = (
@@ -125,14 +127,6 @@ def member_lines(replica: Replica) -> list[dict[str, Any]]:
     return lines
 
 
-class Assessment(NamedTuple):
-    """The verdict, its causes in one line, and what to do about the first one."""
-
-    verdict: Verdict
-    reason: str
-    remedy: str = ""
-
-
 def protection_status(replica: Replica) -> ProtectionStatus | None:
     """None unless this node leads and has `protect`."""
     return replica.protector.status() if replica.protector is not None else None
@@ -140,11 +134,11 @@ def protection_status(replica: Replica) -> ProtectionStatus | None:
 
 def verdict(
     replica: Replica, archiver: Archiver | None, protection: ProtectionStatus | None = None
-) -> Assessment:
-    """The only place that decides the verdict. The reason also says how many lost nodes a write survives now.
+) -> Status:
+    """Collect every problem that the leader knows of, and count how many lost nodes a write survives now.
     Only a voter that responds, has caught up and has disk space can replace a lost one."""
     if not replica.leads:
-        return Assessment("DOWN", "no leader that could commit", "try again in a few seconds")
+        return down("no leader that could commit", "try again in a few seconds")
     voters = replica.raft.configuration.voters
     silent = sorted({*voters} - heard_lately(replica))
     free_min = replica.config.store.disk_free_bytes_min
@@ -153,46 +147,44 @@ def verdict(
     replaced = [v for v in silent if v in replica.peers.successors]
     lost = [v for v in silent if v not in replaced]
     wanted = voters_configured(replica)
-    problems = [(one.cause, one.remedy) for one in protection.problems] if protection is not None else []
+    problems = list(protection.problems) if protection is not None else []
     problems += [
-        (cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
-        for nodes, cause, remedy in (
-            (lost, "no recent contact with {}", "start {}, or check the network; a lost disk may stay empty"),
-            (replaced, "{} lost its disk, and the new one is catching up", _WAIT),
-            (full, "too little disk space on {}", "free disk space on {}; see neumann-admin aside-list"),
-            (behind, "{} cannot keep up", "check the disk and the network of {}"),
+        Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
+        for nodes, step, cause, remedy in (
+            (lost, "contact", "no recent contact with {}", _START),
+            (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
+            (full, "disk-space", "too little disk space on {}", _FREE_SPACE),
+            (behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
         )
         if nodes
     ]
     problems += own_problems(replica)
     for member in replica.raft.configuration.members:
-        problems += replica.peers.problems.get(member.node_id, ())
+        problems += [Problem("member", *one) for one in replica.peers.problems.get(member.node_id, ())]
     if len(voters) < wanted:
         remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
-        problems.append((f"{len(voters)} of {wanted} voters", remedy))
-    if archiver is not None and protection is None and (found := archive_problem(replica, archiver)):
-        problems.append((found.cause, found.remedy))
+        problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))
+    if archiver is not None and protection is None and (problem := archive_problem(replica, archiver)):
+        problems.append(problem)
     if (refusal := replica.write_gate()) is not None:
-        problems.append((refusal.message, refusal.remedy or _WAIT))
+        problems.append(Problem("writes", refusal.message, refusal.remedy or _WAIT))
     spare = max(0, len({*voters} - {*silent, *full, *behind}) - majority(len(voters)))
     redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
     if len(voters) == 1:
         redundancy = "single node, no redundancy"
-    if not problems:
-        return Assessment("SAFE", redundancy)
-    return Assessment("DEGRADED", "; ".join([*(cause for cause, _ in problems), redundancy]), problems[0][1])
+    return assess(problems, redundancy)
 
 
-def own_problems(replica: Replica) -> list[tuple[str, str]]:
-    """(cause, remedy) of what is wrong with this member's files. Followers report them to the leader."""
+def own_problems(replica: Replica) -> list[Problem]:
+    """The problems with this member's files. Followers report them to the leader."""
     own, problems = replica.identity.node_id, []
     if corrupt := replica.repair.corrupt_in_use():
         more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
-        problems.append((f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
+        problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
     holds_writes = replica.store.backlog >= BACKLOG_HOLDS_PROPOSALS
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
         remedy = f"check the disk, the CPU load and the helper processes of {own}, or restart it"
-        problems.append((f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
+        problems.append(Problem("flush", f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
     return problems
 
 
@@ -220,7 +212,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
     protection = protection_status(replica)
     raft, state = replica.raft, replica.state
     return {
-        **verdict(replica, archiver, protection)._asdict(),
+        **verdict(replica, archiver, protection),
         "node_id": replica.identity.node_id,
         "cluster_id": replica.identity.cluster_id.hex(),
         "timeline": str(replica.identity.timeline),

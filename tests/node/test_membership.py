@@ -54,7 +54,8 @@ def _follower(running: list[Running]) -> Running:
 
 
 def _verdict(one: Running) -> tuple[str, str]:
-    return status.verdict(_replica_of(one), None)[:2]
+    report = status.verdict(_replica_of(one), None)
+    return report.verdict, report.reason
 
 
 def _storage(one: Running) -> bytes:
@@ -104,6 +105,7 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         assert _verdict(leader)[1] == (
             f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
         )
+        assert [one.step for one in status.verdict(_replica_of(leader), None).problems] == ["contact"]
         again = await start(config)
         running.append(again)
         await until(lambda: again.node.replica is not None, "it has joined")

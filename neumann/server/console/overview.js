@@ -81,7 +81,7 @@ function showRecovery() {
     until && `WAL archived up to ${utc(ms(until))}.`,
     until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
   ].filter(Boolean).join(" "));
-  update(at("trouble"), [...new Set(problems)].filter(Boolean).map((problem) => element("li", {}, problem)));
+  update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
   at("backup-now").disabled = !protection;
   at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup-create.";
   at("history").hidden = at("span").hidden = !listing?.lines.length;
