@@ -184,7 +184,7 @@ async def _lead(declared: Operation, given: Mapping[str, object], replica: Repli
     except TimeoutError:
         raise OutcomeUnknown(
             f"{declared.name} has not ended after {timeout_s:g} s; it may continue",
-            remedy="check neumann-admin cluster-status, then try again",
+            remedy="check neumann-admin status, then try again",
         ) from None
 
 
@@ -210,7 +210,7 @@ async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
 
 @operation("status", "metrics", "GET /admin/status", on_leader=_leader_status)
 async def get_status(admin: Admin, inputs: Inputs) -> Result:
-    """The output of neumann-admin cluster-status."""
+    """The output of neumann-admin status."""
     host = admin.host
     try:
         report = await admin.on_leader("status", {}, leader_wait_s=0.5)
@@ -418,7 +418,7 @@ async def post_backup(replica: Replica, inputs: Inputs) -> Result:
     operations.check_leads(replica)
     if replica.protector is None or not replica.protector.request_backup():
         raise RefusedByState(
-            "the leader takes backups only with [backup] protect", remedy="run neumann-admin backup-create"
+            "the leader takes backups only with [backup] protect", remedy="run neumann-admin backup"
         )
     return {"requested": True}
 

@@ -20,6 +20,7 @@ from neumann.format.ids import ID_BYTES, Timeline
 from neumann.format.names import Paths
 from neumann.node import startup
 from neumann.node.startup import Data, DiskState, GivenUp, PeerReport
+from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
 from neumann.restore import adopt, swap
 from neumann.restore.replay import table_directories
@@ -29,7 +30,8 @@ log = logging.getLogger(__name__)
 
 _ASK_TIMEOUT_S = 1.0
 _CORRUPT_THERE = (
-    "to repair it from another node: neumann-admin verify-checksums --admin URL, with the URL of {leader}; "
+    f"to repair it from another node: {admin_command('verify-checksums', '--admin', 'URL')}, "
+    "with the URL of {leader}; "
     "if no node has a good copy: docs/runbook.md, Restore to a point in time, with --until latest"
 )
 _LAST_HEARD_S = 1.25  # a leader counts a member as up for a second after its last message

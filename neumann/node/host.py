@@ -41,6 +41,7 @@ from neumann.format.names import Paths
 from neumann.node import rejoin, status
 from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
+from neumann.node.quorum_loss import run_stopped
 from neumann.node.split_brain import TimelineGuard
 from neumann.node.startup import (
     Action,
@@ -274,11 +275,10 @@ class Host:
         except (Unavailable, OSError) as error:
             reason = f"{place} may have backups, and can't be read: {error}"
             return Decision(Action.WAIT, reason, f"restore access to {place}, or correct protect")
-        own = self.config.node.id
         return Decision(
             Action.WAIT,
             f"no node has data, and {place} has backups of a cluster; a new one needs another repository",
-            f"stop {own}; neumann-admin wal-replay --repo {place} --until latest on {own}; start {own}",
+            run_stopped(self.config.node.id, "restore", "--repo", place, "--until", "latest"),
             has_backups=True,
         )
 

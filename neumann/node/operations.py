@@ -33,6 +33,7 @@ from neumann.format.special import Break, Pause, Resume
 from neumann.format.times import time_text
 from neumann.node import status
 from neumann.raft.quorum import majority
+from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
 
 POLL_S = 0.01
@@ -192,7 +193,7 @@ def check_term(replica: Replica, term: int, what: str) -> None:
         why = str(replica.failure or replica.raft.step_down_reason)
         raise OutcomeUnknown(
             f"this node stopped leading while {what} was in flight{': ' + why if why else ''}",
-            remedy="check neumann-admin cluster-status, then try again",
+            remedy="check neumann-admin status, then try again",
         )
 
 
@@ -319,12 +320,12 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
         why = replica.archiving.archiver.status.last_error or "archive_command has not ended yet"
         raise OutcomeUnknown(
             f"archived through {through} of {index} after {timeout_s:g} s; {why}",
-            remedy="it continues; neumann-admin cluster-status shows the progress",
+            remedy="it continues; neumann-admin status shows the progress",
         ) from None
     if replica.archiving.archiver.given_up_through >= index:
         raise ArchiveGap(
             f"entry {index} is not in the archive: the leader has skipped it",
-            remedy="see neumann-admin cluster-status; when archiving works, back up a new snapshot",
+            remedy="see neumann-admin status; when archiving works, back up a new snapshot",
         )
 
 
@@ -378,7 +379,7 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
     if known is not None:
         raise RefusedByState(
             f"{node_id} is a {known.role} already, at {known.address}",
-            remedy=f"neumann-admin member-remove {node_id} first, if that node is another one",
+            remedy=f"{admin_command('member-remove', node_id)} first, if that node is another one",
         )
     for other in configuration.members:
         if other.address == address:
@@ -437,7 +438,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
     check_leads(replica)
     raft, own = replica.raft, replica.identity.node_id
     if _known_member(replica, to).role != VOTER:
-        raise RefusedByState(f"{to} is a learner", remedy=f"neumann-admin member-promote {to} first")
+        raise RefusedByState(f"{to} is a learner", remedy=f"{admin_command('member-promote', to)} first")
     if to != own:
         if to not in status.heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
@@ -450,7 +451,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
             if asyncio.get_running_loop().time() >= deadline:
                 raise OutcomeUnknown(
                     f"there is no known leader after {timeout_s:g} s; {to} may take over yet",
-                    remedy="neumann-admin cluster-status",
+                    remedy="neumann-admin status",
                 )
             await asyncio.sleep(POLL_S)
     return {"leader": to, "term": raft.term}

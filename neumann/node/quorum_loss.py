@@ -1,6 +1,6 @@
 """PURE: builds recovery instructions for a cluster that has lost quorum, as one line of exact steps.
 
-The input is what each node reported about itself. `/health`, `cluster-status`, `--explain-start` and the log
+The input is what each node reported about itself. `/health`, `status`, `--explain-start` and the log
 print the line that `recovery_steps` builds from it. Every node builds the same line from the same input, so
 it does no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
 
@@ -15,7 +15,6 @@ tests/campaigns/advice runs these lines, and checks what becomes of the cluster.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from shlex import quote
 from typing import NamedTuple
 
 from neumann.format.history import History
@@ -91,19 +90,24 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
     first = max(sorted(holdings if repo or not corrupt else whole), key=lambda n: holdings[n])
     own = holdings[first]
     if own.aside:
-        return f"stop {first}; neumann-admin aside-return {own.aside} on {first}; start {first}"
+        return run_stopped(first, "aside-return", own.aside)
     if repo:
-        tail = f" --include-tail {quote(own.data_dir + '/raft/wal')}" if own.member else ""
-        command = f"neumann-admin wal-replay --repo {quote(repo)} --until latest{tail}"
+        words = ["restore", "--repo", repo, "--until", "latest"]
+        words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
     else:
-        command = admin_command("init-cluster", "--bootstrap") + (" --new-timeline" if own.member else "")
+        words = ["init-cluster", "--bootstrap", *(["--new-timeline"] if own.member else [])]
     if (repo or own.member) and own.end != UNKNOWN:
-        command += f" --if-log-end {own.end[1] if own.member else 0}"
-    makes = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
-    steps = [f"stop {first}", f"{command} on {first}{makes}", f"start {first}"]
+        words += ["--if-log-end", str(own.end[1] if own.member else 0)]
+    remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
+    steps = run_stopped(first, *words, remark=remark)
     if own.votes and (others := [n for n, held in holdings.items() if held.votes and n != first]):
-        steps.append(f"neumann-admin rejoin on {_listed(others)}")
-    return "; ".join(steps)
+        steps += f"; neumann-admin rejoin on {_listed(others)}"
+    return steps
+
+
+def run_stopped(node_id: str, *words: str, remark: str = "") -> str:
+    """The steps that run a command on a node while its server is stopped."""
+    return f"stop {node_id}; {admin_command(*words)} on {node_id}{remark}; start {node_id}"
 
 
 def steps_after_bootstrap(first: str, others: Collection[str]) -> str:

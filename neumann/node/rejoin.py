@@ -54,7 +54,7 @@ from neumann.replica.replica import Replica
 from neumann.restore.adopt import read_identity
 from neumann.restore.execute import query_peers
 
-_KEEP_REMEDY = "neumann-admin cluster-status on a peer; a cluster that is lost is restored with wal-replay"
+_KEEP_REMEDY = "neumann-admin status on a peer; if the cluster is lost, run neumann-admin restore"
 _ANSWER_TIMEOUT_S = 5.0
 _MOVED_SILENT_NS = 1_000_000_000
 _EVERY_START = (1 << 63) - 1

@@ -24,6 +24,7 @@ from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.node.quorum_loss import UNKNOWN, Holding, begin, only_here, recovery_steps, rejoin
+from neumann.remedy import admin_command
 from neumann.restore import adopt
 from neumann.restore.adopt import read_identity
 from neumann.store.manifests import load_newest
@@ -316,7 +317,7 @@ def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerRepo
     return Decision(
         Action.WAIT,
         f"{node_id} was removed from the cluster: {denying.leader} leads {others}",
-        f"to add it again: neumann-admin member-add {node_id}=HOST:PORT on one of them",
+        f"to add it again: {admin_command('member-add', f'{node_id}=HOST:PORT')} on one of them",
     )
 
 

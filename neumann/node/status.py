@@ -18,21 +18,22 @@ from neumann.format.manifest import Manifest
 from neumann.format.status import Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
 from neumann.raft.quorum import majority
+from neumann.remedy import admin_command
 from neumann.replica.metrics import Metrics
 from neumann.replica.proposer import BACKLOG_HOLDS_PROPOSALS
 from neumann.replica.replica import Replica
 
 HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
-HELD_REMEDY = "give it a repository of its own, then run neumann-admin archive-check --begin"
+HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
 
-_WAIT = "wait: neumann-admin cluster-status --wait 300"
+_WAIT = f"wait: {admin_command('cluster-status', '--wait', 300)}"
 _START = "start {}, or check the network; a lost disk may stay empty"
 _FREE_SPACE = "free disk space on {}; see neumann-admin aside-list"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
 _REPAIR = (
     "start a node that has an intact copy, or restore a backup; the next scrub checks again, and "
-    "neumann-admin verify-checksums --admin URL starts one"
+    f"{admin_command('verify-checksums', '--admin', 'URL')} starts one"
 )
 _FRESH_TIMEOUTS = 3
 _STALLED_FLUSH_S, _HELD_WRITES_S = 20.0, 5.0

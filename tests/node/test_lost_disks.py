@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,13 +22,14 @@ def protected(root: Path, place: Path) -> Config:
 
 async def test_no_empty_cluster_begins_beside_the_backups_of_the_old_one(tmp_path: Path) -> None:
     """Bug: it began, took writes, and the old cluster had to be brought back beside it."""
-    place = tmp_path / "place"
+    place = tmp_path / "Bob's backups"
     (place / "wal").mkdir(parents=True)
     (place / "wal" / "00000001-51d0c3a29f5b7e11.history").write_bytes(b"x")
     node = await Node.start(protected(tmp_path, place), real_env(), bootstrap=True)
     try:
         await until(lambda: "has backups of a cluster" in node.serving()[1], "it waits")
-        assert f"wal-replay --repo {place} --until latest" in node.serving()[2]
+        command = ["neumann-admin", "restore", "--repo", str(place), "--until", "latest"]
+        assert shlex.split(node.serving()[2])[2:8] == command
         assert not node.host.on_disk.vote
     finally:
         await node.stop()

@@ -46,7 +46,7 @@ def test_a_damaged_state_begins_no_cluster() -> None:
 
 def test_an_archive_makes_up_for_damage() -> None:
     said = recovery_steps({"n1": MEMBER._replace(whole=False), "n2": Holding()}, {"n3": "h:1"}, "/backup")
-    assert "neumann-admin wal-replay --repo /backup --until latest --include-tail /d/raft/wal" in said
+    assert "neumann-admin restore --repo /backup --until latest --include-tail /d/raft/wal" in said
 
 
 def test_what_only_this_node_has_is_counted() -> None:

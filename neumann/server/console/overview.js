@@ -3,7 +3,7 @@
 const LISTING_EVERY_MS = 10_000;
 const MINUTE = 60; // samples
 // A command in a remedy ends at punctuation, or where the sentence continues.
-const PROSE = "on|at|in|to|or|if|is|and|for|then|there|once|with|until|after|first|again|shows|lists|begins";
+const PROSE = "on|at|in|to|or|if|is|and|for|then|there|once|with|until|after|first|again|shows|lists|begins|starts";
 const WORD = String.raw`(?:'[^']*'|"[^"]*"|[^\s'"(),;]*[^\s'"(),;.:])+`;
 const COMMAND = new RegExp(String.raw`neumann-admin(?: (?!(?:${PROSE})(?![\w/:=-]))${WORD})+`, "g");
 const UNPROTECTED = "This cluster has no WAL archive. To protect it, set "
@@ -83,7 +83,7 @@ function showRecovery() {
   ].filter(Boolean).join(" "));
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
   at("backup-now").disabled = !protection;
-  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup-create.";
+  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup.";
   at("history").hidden = at("span").hidden = !listing?.lines.length;
   draw();
 }

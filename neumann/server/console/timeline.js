@@ -107,7 +107,7 @@ function choose(line, mark, group = []) {
   const choices = group.length > 1 ? group : [];
   update(at("nearby"), choices.map((one) => button(one.words, () => choose(line, one, group))));
   const why = obstacle(chosen), which = listing.lines.length > 1 ? ["--timeline", line.timeline] : [];
-  const words = ["wal-replay", "--repo", listing.repo, ...which, ...(mark.until ?? ["--until", mark.time])];
+  const words = ["restore", "--repo", listing.repo, ...which, ...(mark.until ?? ["--until", mark.time])];
   put(at("obstacle"), why);
   put(at("command"), why ? "" : `neumann-admin ${words.map(quoted).join(" ")}`);
   at("how").hidden = Boolean(why);

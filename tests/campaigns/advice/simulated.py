@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import re
+import shlex
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple
@@ -225,7 +226,7 @@ class DeadEnd:
         """While all are down, somebody begins a procedure there, and the power fails."""
         verbs = ["rejoin", "init-cluster --bootstrap --new-timeline"]
         if self.world.is_archived:
-            verbs.append(f"wal-replay --repo {SHARED_ROOT} --until latest --include-tail /data/raft/wal")
+            verbs.append(f"restore --repo {SHARED_ROOT} --until latest --include-tail /data/raft/wal")
         words = self.random.choice(verbs)
         process = machine.power_on()
         count = self.random.randrange(1, _OPERATIONS_AHEAD_MAX)
@@ -415,7 +416,7 @@ class DeadEnd:
 
     async def _command(self, words: str, env: Env, config: Config) -> str:
         """Does what neumann/cli does with these words."""
-        verb, *options = words.split()
+        verb, *options = shlex.split(words)
         own, given = config.node, dict(zip(options, [*options[1:], ""], strict=False))
         peers = {peer: at for peer, at in own.peers.items() if peer != own.id}
         match verb:
@@ -441,7 +442,7 @@ class DeadEnd:
                 except Corrupt as error:
                     error.remedy = await remedy_elsewhere(env, config) or error.remedy
                     raise
-            case "wal-replay":
+            case "restore":
                 request = Request(
                     parse_target(given.get("--until"), _number(given.get("--until-index"))),
                     own.data_dir,
