@@ -21,7 +21,6 @@ class Lesson(NamedTuple):
 PUSH = "archive/test_lessons.py::"
 RESTORE = "restore/test_lessons.py::"
 PROCEDURE = "procedures/test_lessons.py::"
-NOTHING_DELETES = "Nothing here deletes from an archive or pins a part of it: `expire` and pins are absent."
 
 LESSONS = {
     1: Lesson(
@@ -113,7 +112,10 @@ LESSONS = {
     16: Lesson(
         "pg_probackup#150",
         "Retention of the log forgot what pinned backups need.",
-        reason=NOTHING_DELETES,
+        (
+            "backup/test_lessons.py::"
+            "test_pg_probackup_150_a_pinned_backup_is_restored_after_its_log_has_expired",
+        ),
     ),
     17: Lesson(
         "foundationdb#1740",
