@@ -23,6 +23,11 @@ from neumann.format.rpc import error_from_wire, error_to_wire, pack
 LENGTH_BYTES = 4
 PROGRAM = f"from {__name__} import main; main(int(sys.argv[1]))"
 """For `child.start_helper`."""
+_MOVED = {
+    "neumann.recovery.init_cluster:check_state": "neumann.restore.init_cluster:check_state",
+    "neumann.recovery.replay:count_content": "neumann.restore.replay:count_content",
+}
+"""The jobs that a running 0.3.0 requests under another name, after an upgrade has replaced its files."""
 
 
 def encode_job(function: str, params: Mapping[str, object]) -> bytes:
@@ -76,7 +81,7 @@ def main(channel: int | None = None) -> None:
 
 def _answer(request: bytes) -> tuple[Any, Any]:
     function, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
-    module, _, name = function.partition(":")
+    module, _, name = _MOVED.get(function, function).partition(":")
     assert module.startswith("neumann."), f"a job outside the package: {function}"
     try:
         return None, getattr(importlib.import_module(module), name)(RealDisk(), params)

@@ -1,13 +1,15 @@
 """The heavy steps of protection. They run in a worker process (env/jobs.py), at the lowest priority.
 
 A job is a small object with a method `run`. It and its result are pickled: both ends are this package, and
-they share nothing but a pipe.
+they share nothing but a pipe. After an upgrade in place the node is still the previous release, so the names
+and fields of the pickled classes must stay (tests/procedures/test_replaced_files.py).
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -159,7 +161,7 @@ def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
 
 def perform(env: Env, params: Mapping[str, Any]) -> dict[str, bytes]:
     """The worker's side of `submit`."""
-    config, location, job = pickle.loads(params["request"])
+    config, location, job = _RequestUnpickler(io.BytesIO(params["request"])).load()
     try:
         repository = open_repository(env, location, config.encryption_key_file)
         return {"result": pickle.dumps(job.run(repository, env))}
@@ -175,6 +177,15 @@ def write(disk: Disk, params: Mapping[str, Any]) -> dict[str, bytes]:
 
 
 read = write
+
+
+class _RequestUnpickler(pickle.Unpickler):
+    """Also finds the classes that a running 0.3.0 sends under another name."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "neumann.recovery.coverage":
+            return {"Archived": Archived, "ClusterView": ClusterView}[name]
+        return super().find_class(module, name)
 
 
 class _LocalCluster:

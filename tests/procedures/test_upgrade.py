@@ -1,5 +1,5 @@
 """A cluster under load is upgraded node by node. While two releases run side by side, each of them leads in
-turn and all replicas keep identical files. Afterwards no node can be downgraded.
+turn and all replicas keep identical files. After a new feature level, no node can be downgraded.
 
 Earlier releases come from the Git history. This one is a wheel built from this tree, and the next one is the
 same with a higher FEATURE_LEVEL.
@@ -25,40 +25,42 @@ from tests.procedures.test_cluster import Writer, scan
 from tests.support.cluster import Cluster, Member, must
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASED = {1: "2d20e1a", 2: "f28885f"}
-"""Feature level -> the commit that released it."""
+RELEASED = {"0.1.0": ("2d20e1a", 1), "0.2.0": ("f28885f", 2), "0.3.0": ("2832651", 3)}
+"""Version -> its commit and its feature level."""
+BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
+"""This release and the next one: a made-up version, which /metrics shows -> its feature level."""
+THIS, NEXT = BUILT
 WRITERS = 3
 _VERSION = r'(?m)^__version__ = ".*"$'
 _SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
 
 
 class Release(NamedTuple):
-    """An installed release. Its version is made up, so that /metrics shows which code a node runs."""
+    """An installed release."""
 
+    version: str
     level: int
     directory: Path
-
-    @property
-    def version(self) -> str:
-        return f"90.{self.level}"
 
     @property
     def launcher(self) -> tuple[str, ...]:
         return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
 
 
-def check_out(root: Path, level: int) -> Release:
+def check_out(root: Path, version: str) -> Release:
     """Unpack an earlier release below `root`. This needs the Git history, not a shallow clone."""
-    release = Release(level, root)
-    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", RELEASED[level], "neumann"])
+    commit, level = RELEASED[version]
+    release = Release(version, level, root)
+    must(["git", "-C", ROOT, "archive", "--output", root / "source.tar", commit, "neumann"])
     must(["tar", "-C", root, "-xf", root / "source.tar"])
     change(root / "neumann/__init__.py", _VERSION, f'__version__ = "{release.version}"')
     return release
 
 
-def build(root: Path, level: int) -> Release:
-    """Build a wheel of this tree with that feature level, and install it below `root`."""
-    source, release = root / "source", Release(level, root / "installed")
+def build(root: Path, version: str) -> Release:
+    """Build a wheel of this tree as that version, and install it below `root`."""
+    level = BUILT[version]
+    source, release = root / "source", Release(version, level, root / "installed")
     shutil.copytree(ROOT / "neumann", source / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
@@ -79,11 +81,11 @@ def change(path: Path, pattern: str, text: str) -> None:
 
 @pytest.fixture(scope="module")
 def release_of(tmp_path_factory):
-    """Returns the release with a feature level, installed once."""
+    """Returns the release with a version, installed once."""
 
     @functools.cache
-    def install(level):
-        return (check_out if level in RELEASED else build)(tmp_path_factory.mktemp("release"), level)
+    def install(version):
+        return (check_out if version in RELEASED else build)(tmp_path_factory.mktemp("release"), version)
 
     return install
 
@@ -120,15 +122,17 @@ def restart(cluster: Cluster, member: Member, release: Release) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("old", "new"), [*((level, FEATURE_LEVEL) for level in RELEASED), (FEATURE_LEVEL, FEATURE_LEVEL + 1)]
-)
+@pytest.mark.parametrize(("old", "new"), [*((version, THIS) for version in RELEASED), (THIS, NEXT)])
 def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
     with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as cluster:
         cluster.start("--bootstrap", launcher=release_of(old).launcher)
         cluster.wait_voters(3)
         upgrade(cluster, release_of(old), release_of(new))
-        refuses_downgrade(cluster, release_of(old), release_of(new))
+        if release_of(old).level < release_of(new).level:
+            refuses_downgrade(cluster, release_of(old), release_of(new))
+        else:
+            restart(cluster, cluster.leader(), release_of(old))
+            compare_disks(cluster)
 
 
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:

@@ -1,0 +1,136 @@
+"""An upgrade in place: pip replaces the files of a running 0.3.0, which is restarted only later.
+
+Until then, the old process starts helpers and node processes of this release, exchanges pickled jobs with
+them, and finds this release's modules when it imports one for the first time.
+"""
+
+import json
+import os
+import shutil
+import signal
+import sys
+
+import pytest
+
+import neumann
+import neumann.sync
+from tests.procedures.test_upgrade import ROOT, check_out, version_of
+from tests.support.apps import App, node_pid, until
+from tests.support.cluster import BIN, Cluster, must
+
+_PICKLED = """
+import dataclasses, json, typing
+from neumann.protection import jobs
+
+def describe(kind):
+    hints = typing.get_type_hints(kind) if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields") else {}
+    return [[name, [describe(one) for one in (hint, *typing.get_args(hint))]] for name, hint in hints.items()]
+
+kinds = [jobs.TakeBackup, jobs.Verify, jobs.Expire, jobs.FindConflict, jobs.ListBackups]
+results = [typing.get_type_hints(kind.run)["return"] for kind in kinds]
+results += [one for result in results for one in typing.get_args(result)]
+results = [one for one in results if describe(one)]
+print(json.dumps({f"{kind.__module__}.{kind.__name__}": describe(kind) for kind in kinds + results}))
+"""
+
+
+@pytest.fixture
+def old(tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    return check_out(tmp_path / "site-packages", "0.3.0")
+
+
+def replace_files(release):
+    shutil.rmtree(release.directory / "neumann")
+    shutil.copytree(ROOT / "neumann", release.directory / "neumann")
+
+
+def restored_rows(repository, data, **options):
+    neumann.Repository(repository, **options).restore(data, until="latest")
+    with neumann.sync.open(data) as db:
+        return {row.key: row.value for row in db.scan("t")}
+
+
+def test_pickled_jobs_and_results_have_the_fields_of_0_3_0(old):
+    """Most of them are pickled by position, so a new field would silently get the value of another one."""
+    before, now = (
+        json.loads(must([sys.executable, "-P", "-c", _PICKLED], {"PYTHONPATH": str(directory)}))
+        for directory in (old.directory, ROOT)
+    )
+    assert len(before) == 8 and now == before
+
+
+def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
+    """It becomes protected only afterwards, so it loads the encryption late, as a new leader does."""
+    repository, key_file = tmp_path / "repository", tmp_path / "key"
+    repository.mkdir()
+    must([BIN / "neumann-admin", "key-create", key_file])
+    with Cluster(tmp_path, ids=["n1"]) as cluster:
+        cluster.start("--bootstrap", launcher=old.launcher)
+        node = cluster["n1"]
+        node.must_request("PUT", "/kv/t/before", 0)
+        replace_files(old)
+
+        for number in range(6):  # enough table files for a merge
+            node.must_request("PUT", f"/kv/t/{number}", number)
+            node.must_request("POST", "/admin/snapshot")
+        node.must_admin("verify-checksums")
+        backup = {"protect": str(repository), "encryption_key_file": str(key_file)}
+        node.write_config({node.id: node.address}, {"backup": backup})
+        node.must_request("POST", "/admin/reload")
+        until(lambda: "expire: 0 files deleted" in node.log.read_text(), "a backup was verified and expired")
+        cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+        listing = node.must_request("GET", "/admin/backups")
+        assert len(listing["backups"]) == 1 and not listing["wrong"]
+        assert version_of(node) == "0.3.0" and "Traceback" not in node.log.read_text()
+
+        node.stop()
+        cluster.start(launcher=old.launcher)
+        assert version_of(node) == neumann.__version__
+        node.must_request("PUT", "/kv/t/after", 1)
+        cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+    rows = restored_rows(repository, tmp_path / "restored", encryption_key_file=key_file)
+    assert rows == {"before": 0, "after": 1} | {str(number): number for number in range(6)}
+
+
+def test_an_application_keeps_its_protected_store(tmp_path, old):
+    data, repository, log = tmp_path / "data", tmp_path / "repository", tmp_path / "log"
+    repository.mkdir()
+    before = f"""
+import logging, sys
+sys.path.insert(0, {str(old.directory)!r})
+logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
+"""
+    with App(data, before=before, protect=repository, backup_every=0).opened() as app:
+        app("db.put('t', 'before', 0)")
+        old_pid = node_pid(data)
+        assert "backup-create" not in log.read_text()
+        replace_files(old)
+
+        app("db.put('t', 'replaced', 1)")
+        app("db._run(db._store._operation('backup_now', {}))")
+        until(lambda: "expire: 0 files deleted" in log.read_text(), "a backup was verified and expired")
+        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
+        assert node_pid(data) == old_pid
+
+        os.kill(old_pid, signal.SIGKILL)
+        app("db.put('t', 'restarted', 2)")
+        assert node_pid(data) != old_pid and app("neumann.__version__") == "0.3.0"
+        until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
+        app("db.close()")
+    assert restored_rows(repository, tmp_path / "restored") == {"before": 0, "replaced": 1, "restarted": 2}
+
+
+def test_a_node_without_a_leader_can_check_its_state(tmp_path, old):
+    """If this job failed, the node would report its intact state as corrupt."""
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.put("t", "k", 1)
+    script = f"""
+import asyncio, shutil
+from neumann.env.jobs import RealJobs
+from neumann.recovery.init_cluster import CHECK
+shutil.rmtree({str(old.directory / "neumann")!r})
+shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
+print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}}}, is_idle=True)))
+"""
+    assert must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)}) == "{}\n"
