@@ -14,7 +14,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from tests.procedures.test_upgrade import ROOT, check_out, version_of
+from tests.procedures.test_upgrade import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must
 
@@ -71,10 +71,10 @@ def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
         node.must_request("PUT", "/kv/t/before", 0)
         replace_files(old)
 
-        for number in range(6):  # enough table files for a merge
+        for number in range(9):  # enough table files for a merge
             node.must_request("PUT", f"/kv/t/{number}", number)
             node.must_request("POST", "/admin/snapshot")
-        node.must_admin("verify-checksums")
+        until(lambda: float(metric(node, r"neumann_compaction_seconds_count (.*)")), "a merge")
         backup = {"protect": str(repository), "encryption_key_file": str(key_file)}
         node.write_config({node.id: node.address}, {"backup": backup})
         node.must_request("POST", "/admin/reload")
@@ -90,7 +90,7 @@ def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
         node.must_request("PUT", "/kv/t/after", 1)
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
     rows = restored_rows(repository, tmp_path / "restored", encryption_key_file=key_file)
-    assert rows == {"before": 0, "after": 1} | {str(number): number for number in range(6)}
+    assert rows == {"before": 0, "after": 1} | {str(number): number for number in range(9)}
 
 
 def test_an_application_keeps_its_protected_store(tmp_path, old):
