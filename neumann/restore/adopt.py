@@ -56,7 +56,7 @@ class Fork(NamedTuple):
     """How a new timeline leaves the old one.
 
     seen              the new timeline is above all of this, and not older, even if a clock is wrong
-    index_jump        this many indexes stay unused; None: as `index_jump()` says
+    index_jump        this many indexes stay unused; None: computed by `index_jump()`
     new_cluster_id    the history begins again, as that of another cluster
     start_paused      the new timeline takes no writes before resume-writes
     """
@@ -77,7 +77,7 @@ class LocalSnapshot(NamedTuple):
 
 class Adopted(NamedTuple):
     """The result. `manifest` is the snapshot that was adopted or restored, and `base` the first one of the
-    new timeline. `record` also lies in the directory."""
+    new timeline. `record` is also stored in the directory."""
 
     manifest: Manifest
     base: Manifest
@@ -104,10 +104,10 @@ def adopt(env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str
     assert snapshot_id or not has_member_state(disk, paths), "there is a member's state here"
     newest = newest_data(disk, paths) if not snapshot_id else None
     wanted = newest.snapshot_id if newest is not None else snapshot_id
-    found = [data for data in find_data(disk, paths) if data.manifest.snapshot_id == wanted]
-    if not found:
+    matching = [data for data in find_data(disk, paths) if data.manifest.snapshot_id == wanted]
+    if not matching:
         raise NotFound(f"{paths.root} holds no complete snapshot {snapshot_id}")
-    data = found[0]
+    data = matching[0]
     fresh = swap.staging(paths)
     disk.remove_tree(fresh.root)
     copy_tables(disk, data.directory, fresh.store, data.manifest.tables, paths.root)
@@ -119,37 +119,39 @@ def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
 
     WrongHistory if they are of different histories.
     """
-    found: list[LocalSnapshot] = []
+    snapshots: list[LocalSnapshot] = []
     with contextlib.suppress(Corrupt):
         stored = load_newest(disk, paths.store)
         while stored is not None:
-            found.append(LocalSnapshot(stored, paths.store))
+            snapshots.append(LocalSnapshot(stored, paths.store))
             stored = load_newest(disk, paths.store, below=stored.point.index)
     for published in list_published(disk, paths.snapshots):
         if published.complete and published.manifest is not None:
-            found.append(LocalSnapshot(published.manifest, published.path))
-    _check_one_history(found)
-    return sorted(found, key=lambda data: _age(data.manifest), reverse=True)
+            snapshots.append(LocalSnapshot(published.manifest, published.path))
+    _check_one_history(snapshots)
+    return sorted(snapshots, key=lambda data: _age(data.manifest), reverse=True)
 
 
 def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
     """The manifest that `adopt` would use, or None if there are no data.
 
-    Corrupt if a newer snapshot is there but corrupt: only a person may decide to go back to an older one.
+    Corrupt if a newer snapshot is there but corrupt: only an operator may decide to go back to an older one.
     """
-    found = find_data(disk, paths)
-    index = found[0].manifest.point.index if found else -1
+    snapshots = find_data(disk, paths)
+    index = snapshots[0].manifest.point.index if snapshots else -1
     newer = [
         f"{paths.store}/{n}" for n in disk.list(paths.store) if (names.parse_manifest(n) or (-1,))[0] > index
     ]
     newer += [p.path for p in list_published(disk, paths.snapshots) if not p.complete and p.index > index]
     if newer:
-        older = f"init-cluster --snapshot {found[0].manifest.snapshot_id} goes back; or " if found else ""
+        older = (
+            f"init-cluster --snapshot {snapshots[0].manifest.snapshot_id} goes back; or " if snapshots else ""
+        )
         raise Corrupt(
             f"{newer[-1]} is corrupt or incomplete",
             remedy=f"{older}restore the missing files from a backup",
         )
-    return found[0].manifest if found else None
+    return snapshots[0].manifest if snapshots else None
 
 
 def has_member_state(disk: Disk, paths: Paths) -> bool:
@@ -157,7 +159,7 @@ def has_member_state(disk: Disk, paths: Paths) -> bool:
     A new member gets its vote before its first entry. For a log without any snapshot, see `has_log`."""
     if disk.exists(paths.vote):
         return True
-    segments = [(found[1], name) for name in disk.list(paths.wal) if (found := names.parse_segment(name))]
+    segments = [(parsed[1], name) for name in disk.list(paths.wal) if (parsed := names.parse_segment(name))]
     if not segments and not disk.exists(paths.sync_mark):
         return False
     try:
@@ -210,13 +212,13 @@ def _age(manifest: Manifest) -> tuple[int, int]:
     return len(manifest.history.records), manifest.point.index
 
 
-def _check_one_history(found: list[LocalSnapshot]) -> None:
+def _check_one_history(snapshots: list[LocalSnapshot]) -> None:
     """Empty snapshots don't count: an interrupted start of a new cluster may have left one."""
-    found = [data for data in found if data.manifest.point.index]
-    if not found:
+    snapshots = [data for data in snapshots if data.manifest.point.index]
+    if not snapshots:
         return
-    newest = max(found, key=lambda data: len(data.manifest.history.records))
-    for data in found:
+    newest = max(snapshots, key=lambda data: len(data.manifest.history.records))
+    for data in snapshots:
         if not newest.manifest.history.descends_from(data.manifest.history):
             raise WrongHistory(
                 f"{newest.directory} is of cluster {newest.manifest.history.cluster_id.hex()} timeline "
@@ -285,7 +287,7 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
     - An old pause ends. `start_paused` begins one that resume-writes ends. It is in no log entry, and a later
       recovery across this base needs none: until the pause ends, no leader makes a frame of client entries.
     - Archiving stays on if it was, with nothing of the new timeline archived yet. In a new cluster it is off.
-    - Client sessions end: their answers may be of entries after the restored point, and no client follows to
+    - Client sessions end: their replies may be of entries after the restored point, and no client follows to
       another timeline automatically.
     """
     old, cluster_id = manifest.history, fork.new_cluster_id

@@ -20,9 +20,9 @@ from neumann.restore.path import RecoveryPath
 
 
 class TimeMark(NamedTuple):
-    """What a marker says: its index, the log time there, the clocks' median, and how wrong the time may be.
+    """A marker's index, the log time there, the median of the clocks, and the bound on the time's error.
 
-    `clock_ns` is 0 in a marker of feature level 1, which says nothing."""
+    `clock_ns` is 0 in a marker of feature level 1, which has no clock reading."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
@@ -30,14 +30,14 @@ class TimeMark(NamedTuple):
     error_ns: int
 
     @property
-    def is_wrong(self) -> bool:
-        """Whether the error is more than a true time may have."""
+    def is_skewed(self) -> bool:
+        """Whether the error exceeds the tolerance."""
         return self.error_ns > TIME_ERROR_MAX_NS
 
     @property
     def is_ahead(self) -> bool:
         """Whether log time is wrong because it is ahead of the clocks."""
-        return self.is_wrong and self.time_ns - self.clock_ns > TIME_ERROR_MAX_NS
+        return self.is_skewed and self.time_ns - self.clock_ns > TIME_ERROR_MAX_NS
 
     def __str__(self) -> str:
         clock = f", when the clocks showed {time_text(self.clock_ns, 3)}" if self.clock_ns else ""
@@ -53,7 +53,7 @@ class ClockError(NamedTuple):
     def has(self, time_ns: int) -> bool:
         """Whether this log time is in it."""
         last = self.marks[-1]
-        return self.marks[0].time_ns < time_ns and (last.is_wrong or time_ns < last.time_ns)
+        return self.marks[0].time_ns < time_ns and (last.is_skewed or time_ns < last.time_ns)
 
     def around(self, time_ns: int) -> tuple[TimeMark, ...]:
         """The marks next to the point at which the clocks showed this time."""
@@ -63,7 +63,7 @@ class ClockError(NamedTuple):
 
     @property
     def error_s(self) -> float:
-        """How wrong the time was at worst."""
+        """The largest clock skew."""
         return max(mark.error_ns for mark in self.marks) / NS_PER_S
 
 
@@ -77,35 +77,35 @@ def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[Clo
 
 def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]:
     """The stretches of wrong time in a timeline that began at `begun_ns`. PURE. `marks` are in order, and the
-    first one is right."""
-    found: list[ClockError] = []
-    right: list[TimeMark] = []
-    wrong: list[TimeMark] = []
+    first one is reliable."""
+    errors: list[ClockError] = []
+    reliable: list[TimeMark] = []
+    skewed: list[TimeMark] = []
     for mark in marks:
-        if mark.is_wrong:
-            wrong.append(mark)
+        if mark.is_skewed:
+            skewed.append(mark)
             continue
-        if wrong:
-            _add(found, right, [*wrong, mark], begun_ns)
-            wrong = []
-        right.append(mark)
-    if wrong:
-        _add(found, right, wrong, begun_ns)
-    return found
+        if skewed:
+            _add(errors, reliable, [*skewed, mark], begun_ns)
+            skewed = []
+        reliable.append(mark)
+    if skewed:
+        _add(errors, reliable, skewed, begun_ns)
+    return errors
 
 
-def _add(found: list[ClockError], right: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
-    """Add the stretch of these marks. It begins at the last right mark whose time they don't call wrong."""
-    wrong = [mark for mark in marks if mark.is_wrong]
-    clocks = [mark.clock_ns for mark in wrong if mark.is_ahead and mark.clock_ns >= begun_ns]
-    since_ns = min(clocks, default=0) if wrong[-1].is_ahead else 0
-    while len(right) > 1 and 0 < since_ns < right[-1].time_ns:
-        marks.insert(0, right.pop())
-    marks.insert(0, right[-1])
-    while found and found[-1].marks[-1].index > marks[0].index:
-        before = found.pop()
+def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
+    """Add the stretch of these marks. It begins at the last reliable mark that they don't contradict."""
+    skewed = [mark for mark in marks if mark.is_skewed]
+    clocks = [mark.clock_ns for mark in skewed if mark.is_ahead and mark.clock_ns >= begun_ns]
+    since_ns = min(clocks, default=0) if skewed[-1].is_ahead else 0
+    while len(reliable) > 1 and 0 < since_ns < reliable[-1].time_ns:
+        marks.insert(0, reliable.pop())
+    marks.insert(0, reliable[-1])
+    while errors and errors[-1].marks[-1].index > marks[0].index:
+        before = errors.pop()
         marks = sorted({*before.marks, *marks})
-    found.append(ClockError(tuple(marks)))
+    errors.append(ClockError(tuple(marks)))
 
 
 def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:

@@ -1,6 +1,6 @@
 """Compares an archive with the cluster that wrote it: could a new machine restore from the archive alone?
 
-The answer comes from the same functions as a restore. An archive cannot show on its own that its newest files
+The check uses the same functions as a restore. An archive cannot show on its own that its newest files
 are missing, or that a copy of the cluster wrote them.
 """
 
@@ -93,13 +93,13 @@ def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | 
     location = source.wal_directory or source.snapshot_directory
     check_cluster(location, catalog, own)
     history = next((h for t, h in catalog.histories.items() if str(t) == own.timeline), None)
-    found: list[Window] = []
+    restorable: list[Window] = []
     if history is not None:
-        found = windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
-    end = (found[-1].timeline, found[-1].last_index) if found else ("", 0)
+        restorable = windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
+    end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
     check_end(location, own, *end)
     check_rows(location, catalog, own)
-    return found
+    return restorable
 
 
 def check_cluster(location: str, catalog: Catalog, own: Archived) -> None:

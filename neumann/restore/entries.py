@@ -67,8 +67,8 @@ def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame
     data = catalog.read(segment)
     offset = SEGMENT_HEADER_BYTES
     while offset < len(data):
-        found = frame_format.decode_header(data, offset)
-        if found.first_index == header.first_index:
+        candidate = frame_format.decode_header(data, offset)
+        if candidate.first_index == header.first_index:
             return frame_format.decode(data, offset)
-        offset += found.frame_bytes
+        offset += candidate.frame_bytes
     raise Corrupt(f"{segment.path}: entry {header.first_index} is gone since the plan was made")

@@ -1,7 +1,7 @@
-"""Carries out the plan of a restore (`wal-replay`).
+"""Executes the plan of a restore.
 
-The steps: lock the directory, finish an interrupted swap, ask the configured peers whether their cluster is
-alive, replay in scratch/, read the result once more, and swap it in. The live state does not change before
+The steps: lock the directory, finish an interrupted swap, check that no configured peer serves the
+cluster, replay in scratch/, read the result once more, and swap it in. The live state does not change before
 the last step, and the old state goes to aside/. If the same command runs again, it finds the record of the
 first run and changes nothing.
 """
@@ -52,13 +52,13 @@ from neumann.restore.replay import (
 )
 from neumann.store.manifests import load_newest
 
-_ASK_TIMEOUT_S = 2.0
+_QUERY_TIMEOUT_S = 2.0
 _DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 
 class RestoreReport(NamedTuple):
     """What was done. `adopted` is None if the directory held this result already. `end_index` is then the end
-    of its log. `silent`: the configured peers that did not answer."""
+    of its log. `silent`: the configured peers that did not respond."""
 
     restored: Restored
     adopted: Adopted | None
@@ -74,7 +74,7 @@ class RestoreReport(NamedTuple):
         return self.adopted is None
 
     @property
-    def has_gone_on(self) -> bool:
+    def has_advanced(self) -> bool:
         """Whether the node has written since it was restored."""
         return self.end_index > self.restored.base_index
 
@@ -122,7 +122,7 @@ async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> Res
 def execute_plan(
     env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
 ) -> RestoreReport:
-    """Carry out a plan; needs no event loop. `progress` counts log entries.
+    """Execute a plan; needs no event loop. `progress` counts log entries.
 
     InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
     """
@@ -159,7 +159,7 @@ def execute_plan(
 
 
 def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
-    """An error before anything in place was touched, with a remedy."""
+    """An error before the live state was touched, with a remedy."""
     if isinstance(error, FileNotFoundError):
         return Unavailable(
             f"{error.filename} was there when this was planned, and is gone; {paths.root} is unchanged",
@@ -200,10 +200,12 @@ def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
     rest may have new entries, and is not replaced without `--again`."""
     catalog = Catalog(disk, paths.wal)
     if what := _find_corruption(disk, paths, catalog, done):
-        anew = "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
+        remedy = (
+            "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
+        )
         made = time_text(done.made_ns, 3)
         raise RefusedByState(
-            f"{paths.root} was restored to this point at {made}, and is not intact: {what}", remedy=anew
+            f"{paths.root} was restored to this point at {made}, and is not intact: {what}", remedy=remedy
         )
     return catalog.scan(catalog.segments(done.timeline)[-1], bodies=False).last.index
 
@@ -237,7 +239,7 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
     """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
     failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
     try:
-        report = await net.call(address, "who", [], _ASK_TIMEOUT_S)
+        report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
     except NeumannError as error:
         if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get("reached"):
             return None
@@ -256,7 +258,7 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
 
     seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
 
-    async def ask(node_id: str, address: str) -> None:
+    async def query(node_id: str, address: str) -> None:
         nonlocal seen
         try:
             report = await query_peer(net, address)
@@ -271,13 +273,13 @@ async def query_peers(net: Net, peers: Mapping[str, str], cluster_id: bytes) -> 
             if report.get("history"):
                 seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
 
-    await asyncio.gather(*(ask(*peer) for peer in sorted(peers.items())))
+    await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
     return PeerReplies(seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)))
 
 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
     """RefusedByState if this command comes from advice that is out of date: the member's log here does not
-    end at `index` any more. 0 means that there was none, and None that the advice said nothing."""
+    end at `index` any more. 0 means that there was none, and None skips the check."""
     now = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
     if index not in (None, now):
         raise RefusedByState(
@@ -334,7 +336,7 @@ def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None)
         copied = copy_tables(
             disk, path.snapshot.directory, directory, manifest.tables, request.root, env.backends, reuse
         )
-    replay = Replay(disk, directory, manifest, path.line)
+    replay = Replay(disk, directory, manifest, path.stretches)
     reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
     if reached.point.index != path.cut.index:
         raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")

@@ -70,7 +70,7 @@ class InitOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class InitRequest:
-    """What init-cluster was asked for. `peers` are the other configured nodes. `aside` is a directory
+    """The options of init-cluster. `peers` are the other configured nodes. `aside` is a directory
     with a member's state that a restore has left: continue from there. `if_log_end`: see `refuse_changed`."""
 
     data_dir: str
@@ -91,7 +91,7 @@ class InitRequest:
 
 
 class InitReport(NamedTuple):
-    """`base` is the manifest that the node starts from, `text` one line for people."""
+    """`base` is the manifest that the node starts from, `text` a summary for the operator."""
 
     outcome: InitOutcome
     text: str
@@ -162,34 +162,34 @@ def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
 
 
 async def _adopt(env: Env, paths: Paths, request: InitRequest) -> InitReport:
-    found = find_data(env.disk, paths)
-    if not found:
+    snapshots = find_data(env.disk, paths)
+    if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
-    seen = await refuse_living_cluster(env.net, request.peers, found[0].manifest.history.cluster_id)
+    seen = await refuse_living_cluster(env.net, request.peers, snapshots[0].manifest.history.cluster_id)
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted)
 
 
 async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
     """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
-    with. A peer that does not answer does not block: on the first machine of a new cluster, the others have
+    with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
     not started yet."""
     voting, holding = [], []
     for node_id, address in sorted(request.peers.items()):
         try:
-            said = await query_peer(env.net, address)
+            report = await query_peer(env.net, address)
         except NeumannError as error:
             raise access_denied(f"{node_id} at {address} ({error.message})") from error
-        if said is None:
+        if report is None:
             continue
-        if said["serves"]:
+        if report["serves"]:
             raise InUse(
-                f"{node_id} at {address} serves cluster {bytes(said['cluster_id']).hex()}",
+                f"{node_id} at {address} serves cluster {bytes(report['cluster_id']).hex()}",
                 remedy="start this node without init-cluster: it joins that cluster",
             )
-        if said["vote"]:
+        if report["vote"]:
             voting.append(node_id)
-        elif said["data"] or said.get("log_alone"):
+        elif report["data"] or report.get("log_alone"):
             holding.append(node_id)
     if voting:
         raise RefusedByState(
@@ -223,7 +223,7 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
 
 
 def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
-    """The restore that has left the member's state in `old`. None if the node has not gone on since then, or
+    """The restore that has left the member's state in `old`. None if the node has not advanced since then, or
     continues from that very state: it can be put back as it is."""
     try:
         now, then = load_newest(disk, paths.store), load_newest(disk, old.store)
@@ -236,8 +236,8 @@ def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
         return None
     catalog = Catalog(disk, paths.wal)
     log = catalog.segments(now.history.timeline)
-    has_gone_on = bool(log) and catalog.scan(log[-1], bodies=False).last.index > now.history.base.index
-    return later[0] if has_gone_on else None
+    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > now.history.base.index
+    return later[0] if has_advanced else None
 
 
 async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest, reason: str) -> InitReport:
@@ -273,24 +273,24 @@ def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
-    """The newest sound snapshot of the member in `old`, and its own log after it."""
-    data, corruption = _newest_sound(disk, old)
+    """The newest intact snapshot of the member in `old`, and its own log after it."""
+    data, corruption = _newest_intact(disk, old)
     try:
         return data, _own_tail(disk, old, catalog, data.manifest)
     except Corrupt as error:  # the log does not reach back to an older snapshot
         raise Corrupt(corruption or error.message, remedy=error.remedy) from error
 
 
-def _newest_sound(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
+def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
     """The newest snapshot of the member in `old` whose tables are all good, in store/ or published. The log
-    may lead on from an older one too. Then also what is wrong with the newest."""
+    may lead on from an older one too. Also returns the corruption of the newest, if any."""
     corruption = ""
     try:
-        found = find_data(disk, old)
+        snapshots = find_data(disk, old)
     except WrongHistory:  # a copy of another snapshot is there too
         stored = load_newest(disk, old.store)
-        found = [LocalSnapshot(stored, old.store)] if stored is not None else []
-    for data in found:
+        snapshots = [LocalSnapshot(stored, old.store)] if stored is not None else []
+    for data in snapshots:
         try:
             check_tables(disk, data.directory, data.manifest)
             return data, corruption
@@ -306,18 +306,18 @@ def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) ->
     parts = []
     corruption, is_complete, timeline = "", False, manifest.history.timeline
     for segment in catalog.segments(timeline):
-        found = catalog.scan(segment, bodies=True)
+        scan = catalog.scan(segment, bodies=True)
         is_last = segment.first_index == catalog.first_indexes(timeline)[-1]
-        is_complete = is_last and found.end is End.OPEN and segment.first_index <= cursor.index + 1
-        if found.last.index <= cursor.index:
+        is_complete = is_last and scan.end is End.OPEN and segment.first_index <= cursor.index + 1
+        if scan.last.index <= cursor.index:
             continue
         if segment.first_index > cursor.index + 1:
             corruption = f"{segment.path} does not continue the log at {cursor.index}"
             break
-        parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, found.last.index))
-        cursor = found.last
-        if found.end is not End.SEALED:
-            corruption = found.corruption
+        parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, scan.last.index))
+        cursor = scan.last
+        if scan.end is not End.SEALED:
+            corruption = scan.corruption
             break
     mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
     try:

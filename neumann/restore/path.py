@@ -1,9 +1,9 @@
-"""Finds the way from an archive to a target: a snapshot, and the log from there to the cut. Changes nothing.
+"""Finds the path from an archive to a target: a snapshot, and the log from there to the cut. Changes nothing.
 
 `find_path` chooses the newest snapshot that is not after the target, or the empty state if the archive has
 the log from index 1. It follows the log to the cut, across forks, and checks every byte of it. `plan.py`
 checks the snapshot's tables. If the target can't be reached, an error reports what can be. A restore never
-does less than it was asked for.
+stops short of its target.
 
     BeyondArchive   the target is before the first snapshot, or after the archive's end
     ArchiveGap      something between the snapshot and the target is missing, or the timeline's history
@@ -89,14 +89,14 @@ class CutPoint(NamedTuple):
 
 
 class RecoveryPath(NamedTuple):
-    """From a snapshot through the log to a cut. `line` ends with the cut's timeline or a descendant.
+    """From a snapshot through the log to a cut. `stretches` end with the cut's timeline or a descendant.
 
     `seen` has the highest number, index, term and time of the archive and the snapshots.
     """
 
     target: Target
     snapshot: Snapshot
-    line: tuple[Stretch, ...]
+    stretches: tuple[Stretch, ...]
     parts: tuple[LogPart, ...]
     cut: CutPoint
     seen: Seen
@@ -129,7 +129,7 @@ class Reach:
     """How far the log leads towards a stop. If it is neither `complete` nor has an `error`, the archive ends
     before.
 
-    `error` is what is missing or corrupt there, `note` a remark for people.
+    `error` is what is missing or corrupt there, `note` a remark for the operator.
     """
 
     number: int
@@ -162,14 +162,14 @@ class Window(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """What an archive can bring back.
+    """What an archive can restore.
 
-    lines          every line of history, the highest one last
-    latest         the history that `latest` means, None if only a person can decide
+    lines          the lineage of each timeline, the highest one last
+    latest         the history that `latest` means, None if only an operator can decide
     recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
                    an entry only if it is the latest
-    unreachable    why a restore to `latest` would be refused, unless `check` says so already. It is an error
-                   only if the survey saw all snapshots
+    unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
+                   error only if the survey saw all snapshots
     notes          snapshots that can't be used, and why
     """
 
@@ -185,14 +185,14 @@ class Survey(NamedTuple):
 def find_path(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, timeline: str = "", running: str = ""
 ) -> RecoveryPath:
-    """The path to `target`. The module says what is refused. `snapshots` are the usable ones. A person named
-    `timeline`; `running` is that of a cluster that runs."""
+    """The path to `target`. The module lists the errors. `snapshots` are the usable ones. `timeline` is the
+    operator's choice, and `running` that of a running cluster."""
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
     _check_one_cluster(catalog)
-    line = timelines.stretches(_history(catalog, target, timeline, running))
+    stretches = timelines.stretches(_history(catalog, target, timeline, running))
     try:
-        return _path_on(catalog, snapshots, target, line)
+        return _path_on(catalog, snapshots, target, stretches)
     except (BadInput, BeyondArchive) as refusal:
         if not timeline and target.kind in (TargetKind.INDEX, TargetKind.NAME):
             _name_other_timeline(catalog, snapshots, target, refusal)
@@ -209,7 +209,7 @@ def _check_one_cluster(catalog: Catalog) -> None:
     clusters = sorted(catalog.cluster_ids())
     if len(clusters) > 1:
         every = " and ".join(cluster.hex() for cluster in clusters)
-        newest = {line.history.cluster_id: line.timeline for line in timelines.lineages_in(catalog)}
+        newest = {lineage.history.cluster_id: lineage.timeline for lineage in timelines.lineages_in(catalog)}
         choices = "; ".join(f"--timeline {newest[c]} of {c.hex()}" for c in clusters if c in newest)
         raise WrongHistory(
             f"the source holds files of {len(clusters)} clusters: {every}",
@@ -218,7 +218,7 @@ def _check_one_cluster(catalog: Catalog) -> None:
 
 
 def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> History:
-    """The timeline that the target is on: the one that a person named, or that the rule gives."""
+    """The timeline that the target is on: the one that the operator named, or that the rule gives."""
     if timeline:
         return timelines.find_timeline(catalog.histories, timeline)
     orphans = {
@@ -241,24 +241,24 @@ def _history(catalog: Catalog, target: Target, timeline: str, running: str) -> H
 
 
 def _path_on(
-    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, line: list[Stretch]
+    catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, stretches: list[Stretch]
 ) -> RecoveryPath:
-    own = _on_line(snapshots, line)
-    stop = _stop(catalog, line, target)
+    own = _on_lineage(snapshots, stretches)
+    stop = _stop(catalog, stretches, target)
     usable = [snapshot for snapshot in own if _is_usable(snapshot, stop)]
     snapshot, rejected = _newest_uncontradicted(catalog, usable)
     if snapshot is None:
         raise next(iter(rejected), None) or _outside(
-            catalog, snapshots, line, f"{target.text} is before the first snapshot"
+            catalog, snapshots, stretches, f"{target.text} is before the first snapshot"
         )
-    reach = follow_log(catalog, line, snapshot, stop, bodies=True)
+    reach = follow_log(catalog, stretches, snapshot, stop, bodies=True)
     if not reach.complete:
-        raise _refusal(catalog, snapshots, line, target, reach)
-    history = line[reach.number].history
+        raise _refusal(catalog, snapshots, stretches, target, reach)
+    history = stretches[reach.number].history
     last_frame = reach.last_frame or (_last_frame(catalog, reach.parts[-1]) if reach.parts else None)
     cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)
     seen = _highest_seen(catalog, snapshots)
-    return RecoveryPath(target, snapshot, tuple(line), tuple(reach.parts), cut, seen, tuple(rejected))
+    return RecoveryPath(target, snapshot, tuple(stretches), tuple(reach.parts), cut, seen, tuple(rejected))
 
 
 def _newest_uncontradicted(
@@ -273,20 +273,20 @@ def _newest_uncontradicted(
     return None, rejected
 
 
-def _on_line(snapshots: Sequence[Snapshot], line: list[Stretch]) -> list[Snapshot]:
+def _on_lineage(snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> list[Snapshot]:
     """The snapshots on this lineage, each with its position."""
-    found = []
+    own = []
     for snapshot in snapshots:
         history = snapshot.manifest.history
         number = len(history.records) - 1
         index = snapshot.manifest.point.index
         if (
-            number < len(line)
-            and line[number].history == history
-            and line[number].base.index <= index <= line[number].fork_index
+            number < len(stretches)
+            and stretches[number].history == history
+            and stretches[number].base.index <= index <= stretches[number].fork_index
         ):
-            found.append(snapshot._replace(position=(number, index)))
-    return found
+            own.append(snapshot._replace(position=(number, index)))
+    return own
 
 
 def _is_usable(snapshot: Snapshot, stop: Stop) -> bool:
@@ -296,44 +296,44 @@ def _is_usable(snapshot: Snapshot, stop: Stop) -> bool:
     return stop.time_ns is None or began_ns <= stop.time_ns
 
 
-def _stop(catalog: Catalog, line: list[Stretch], target: Target) -> Stop:
-    """Where to stop. Times are whole nanoseconds, so `before T` is `up to T - 1 ns`."""
+def _stop(catalog: Catalog, stretches: list[Stretch], target: Target) -> Stop:
+    """Where to stop. Times are integer nanoseconds, so `before T` is `up to T - 1 ns`."""
     match target.kind:
         case TargetKind.LATEST:
             return Stop()
         case TargetKind.TIME:
             return Stop(time_ns=target.time_ns - target.exclusive)
         case TargetKind.INDEX:
-            number, index = timelines.position_of_index(line, target.index)
+            number, index = timelines.position_of_index(stretches, target.index)
             return Stop(position=(number, index - target.exclusive))
-    number, index = _named(catalog, line, target.name)
+    number, index = _named(catalog, stretches, target.name)
     return Stop(position=(number, index - target.exclusive))
 
 
-def _named(catalog: Catalog, line: list[Stretch], name: str) -> Position:
-    found: list[Position] = []
+def _named(catalog: Catalog, stretches: list[Stretch], name: str) -> Position:
+    positions: list[Position] = []
     names: set[str] = set()
-    for number, stretch in enumerate(line):
+    for number, stretch in enumerate(stretches):
         segments = catalog.walk(stretch.timeline, last=stretch.fork_index)
         for _, point, index, _ in restore_points(catalog, segments):
             if index <= stretch.fork_index:
                 names.add(point)
                 if point == name:
-                    found.append((number, index))
-    if not found:
+                    positions.append((number, index))
+    if not positions:
         catalog.require_warm(catalog.cold())
         known = ", ".join(sorted(names)) or "none"
         what = f"the archive has no restore point {name!r}"
-        if holes := [str(error) for error in check_log(catalog, bodies=False).problems]:
-            what += f", and not all of the log: {'; '.join(holes)}"
+        if gaps := [str(error) for error in check_log(catalog, bodies=False).problems]:
+            what += f", and not all of the log: {'; '.join(gaps)}"
         raise BeyondArchive(what, remedy=f"it has: {known}")
-    if len(found) > 1:
-        indexes = " and ".join(str(index) for _, index in found)
+    if len(positions) > 1:
+        indexes = " and ".join(str(index) for _, index in positions)
         raise BadInput(
             f"there is more than one restore point {name!r}: at {indexes}",
             remedy="name one by --until-index",
         )
-    return found[0]
+    return positions[0]
 
 
 def _last_frame(catalog: Catalog, part: LogPart) -> tuple[SegmentFile, FrameHeader]:
@@ -344,8 +344,8 @@ def _last_frame(catalog: Catalog, part: LogPart) -> tuple[SegmentFile, FrameHead
 def _highest_seen(catalog: Catalog, snapshots: Sequence[Snapshot]) -> Seen:
     seen = Seen()
     for segment in catalog.newest():
-        found = catalog.scan(segment, bodies=False)
-        seen |= Seen(segment.timeline.counter, found.last.index, found.last.term, found.last_time_ns)
+        scan = catalog.scan(segment, bodies=False)
+        seen |= Seen(segment.timeline.counter, scan.last.index, scan.last.term, scan.last_time_ns)
     for snapshot in snapshots:
         point = snapshot.manifest.point
         seen |= Seen(0, point.index, point.term, snapshot.manifest.time_ns)
@@ -357,45 +357,49 @@ def _highest_seen(catalog: Catalog, snapshots: Sequence[Snapshot]) -> Seen:
 def _name_other_timeline(
     catalog: Catalog, snapshots: Sequence[Snapshot], target: Target, refusal: NeumannError
 ) -> None:
-    """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if a
-    person names it."""
-    for line in reversed(timelines.lineages_in(catalog)):
+    """If another timeline has the entry or the name, add that to the remedy. A restore uses it only if the
+    operator names it."""
+    for lineage in reversed(timelines.lineages_in(catalog)):
         try:
-            _path_on(catalog, snapshots, target, timelines.stretches(line.history))
+            _path_on(catalog, snapshots, target, timelines.stretches(lineage.history))
         except NeumannError:
             continue
-        there = f"timeline {line.timeline}, which was left by a restore, has it: --timeline {line.timeline}"
+        there = (
+            f"timeline {lineage.timeline}, which was left by a restore, has it: --timeline {lineage.timeline}"
+        )
         refusal.remedy = f"{there}; {refusal.remedy}" if refusal.remedy else there
         return
 
 
 def _refusal(
-    catalog: Catalog, snapshots: Sequence[Snapshot], line: list[Stretch], target: Target, reach: Reach
+    catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], target: Target, reach: Reach
 ) -> NeumannError:
     if reach.error is not None:
         if isinstance(reach.error, ArchiveGap):
-            reach.error.remedy = f"{_recoverable(catalog, snapshots, line)}; or restore the missing files"
+            reach.error.remedy = (
+                f"{_recoverable(catalog, snapshots, stretches)}; or restore the missing files"
+            )
         return reach.error
     end = f"{time_text(reach.time_ns)} (index {reach.cursor.index})"
     what = f"{target.text} is after the archive's end, {end}"
     if reach.note:
         what += f"; {reach.note}"
-    return _outside(catalog, snapshots, line, what)
+    return _outside(catalog, snapshots, stretches, what)
 
 
 def _outside(
-    catalog: Catalog, snapshots: Sequence[Snapshot], line: list[Stretch], what: str
+    catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch], what: str
 ) -> BeyondArchive:
-    return BeyondArchive(what, remedy=_recoverable(catalog, snapshots, line))
+    return BeyondArchive(what, remedy=_recoverable(catalog, snapshots, stretches))
 
 
-def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], line: list[Stretch]) -> str:
-    found = windows(catalog, snapshots, line[-1].history)
-    return "recoverable: " + (", ".join(map(str, found)) or "nothing: there is no base snapshot")
+def _recoverable(catalog: Catalog, snapshots: Sequence[Snapshot], stretches: list[Stretch]) -> str:
+    restorable = windows(catalog, snapshots, stretches[-1].history)
+    return "recoverable: " + (", ".join(map(str, restorable)) or "nothing: there is no base snapshot")
 
 
 def follow_log(
-    catalog: Catalog, line: Sequence[Stretch], snapshot: Snapshot, stop: Stop, *, bodies: bool
+    catalog: Catalog, stretches: Sequence[Stretch], snapshot: Snapshot, stop: Stop, *, bodies: bool
 ) -> Reach:
     """Follow the log from a snapshot, which is not after `stop`.
 
@@ -404,34 +408,36 @@ def follow_log(
     """
     manifest = snapshot.manifest
     reach = Reach(snapshot.position[0], manifest.point, manifest.time_ns)
-    likely = list(_likely_segments(catalog, line, snapshot, stop))
+    likely = list(_likely_segments(catalog, stretches, snapshot, stop))
     if bodies:
         catalog.require_warm(likely)
     catalog.prefetch_scans(likely, bodies=bodies)
     while reach.error is None and not reach.complete:
         if stop.position is not None and (reach.number, reach.cursor.index) >= stop.position:
             reach.complete = True
-            _find_next_frame(catalog, line, reach)
-        elif reach.cursor.index >= line[reach.number].fork_index:
+            _find_next_frame(catalog, stretches, reach)
+        elif reach.cursor.index >= stretches[reach.number].fork_index:
             reach.number += 1
-            reach.cursor = line[reach.number].base
+            reach.cursor = stretches[reach.number].base
             reach.next_frame = None
-        elif (segment := _segment_at(catalog, line[reach.number], reach.cursor.index + 1, bodies)) is None:
-            _end(catalog, line, stop, reach)
+        elif (
+            segment := _segment_at(catalog, stretches[reach.number], reach.cursor.index + 1, bodies)
+        ) is None:
+            _end(catalog, stretches, stop, reach)
             break
-        elif not _add_segment(catalog, line, segment, stop, bodies, reach):
+        elif not _add_segment(catalog, stretches, segment, stop, bodies, reach):
             break
     return reach
 
 
 def _likely_segments(
-    catalog: Catalog, line: Sequence[Stretch], snapshot: Snapshot, stop: Stop
+    catalog: Catalog, stretches: Sequence[Stretch], snapshot: Snapshot, stop: Stop
 ) -> Iterator[tuple[Timeline, int]]:
     """The segments between snapshot and stop, chosen by their names and first times."""
     index = snapshot.manifest.point.index
-    last_number, last_index = stop.position or (len(line) - 1, line[-1].fork_index)
+    last_number, last_index = stop.position or (len(stretches) - 1, stretches[-1].fork_index)
     for number in range(snapshot.position[0], last_number + 1):
-        stretch = line[number]
+        stretch = stretches[number]
         last = min(stretch.fork_index, last_index) if number == last_number else stretch.fork_index
         if stop.time_ns is not None:
             last = min(last, catalog.index_after(stretch.timeline, stop.time_ns, index + 1) - 1)
@@ -451,43 +457,46 @@ def _segment_at(catalog: Catalog, stretch: Stretch, index: int, bodies: bool = F
 
 
 def _add_segment(
-    catalog: Catalog, line: Sequence[Stretch], segment: SegmentFile, stop: Stop, bodies: bool, reach: Reach
+    catalog: Catalog,
+    stretches: Sequence[Stretch],
+    segment: SegmentFile,
+    stop: Stop,
+    bodies: bool,
+    reach: Reach,
 ) -> bool:
     """Follow the log through one segment. False if the archive ends in it."""
-    stretch = line[reach.number]
-    found = catalog.scan(segment, bodies=bodies)
+    stretch = stretches[reach.number]
+    scan = catalog.scan(segment, bodies=bodies)
     is_partial = catalog.is_partial(segment)
-    if is_partial and found.last.index <= reach.cursor.index:
-        _end(catalog, line, stop, reach)
+    if is_partial and scan.last.index <= reach.cursor.index:
+        _end(catalog, stretches, stop, reach)
         return False
-    if found.end is End.OPEN and not is_partial:
+    if scan.end is End.OPEN and not is_partial:
         reach.note = f"{segment.path} was copied while it was open, its entries may never have been committed"
-        _end(catalog, line, stop, reach)
+        _end(catalog, stretches, stop, reach)
         return False
     last_index = stretch.fork_index
     if stop.position is not None and stop.position[0] == reach.number:
         last_index = min(last_index, stop.position[1])
-    is_intact = found.last.index <= last_index and (
-        stop.time_ns is None or found.last_time_ns <= stop.time_ns
-    )
+    is_intact = scan.last.index <= last_index and (stop.time_ns is None or scan.last_time_ns <= stop.time_ns)
     if is_intact and segment.first_index == reach.cursor.index + 1:
         if segment.previous != reach.cursor:
             reach.error = _discontinuity(segment, reach.cursor)
         else:
-            _add_whole(segment, found, reach)
+            _add_all_frames(segment, scan, reach)
     else:
         _add_part(catalog, segment, last_index, stop, reach)
-    ends_well = found.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
+    ends_well = scan.end is End.SEALED or is_partial  # a later part may replace the end of a corrupt one
     if reach.error is None and not reach.complete and is_intact and not ends_well:
-        _end_corrupt(found, stop, reach)
+        _end_corrupt(scan, stop, reach)
     return True
 
 
-def _add_whole(segment: SegmentFile, found: SegmentScan, reach: Reach) -> None:
+def _add_all_frames(segment: SegmentFile, scan: SegmentScan, reach: Reach) -> None:
     """Add all frames of a segment. Only the last segment's last frame matters, so it is looked up later."""
-    if found.last.index > reach.cursor.index:
-        reach.parts.append(LogPart(segment, reach.number, reach.cursor.index, found.last.index))
-        reach.cursor, reach.time_ns = found.last, found.last_time_ns
+    if scan.last.index > reach.cursor.index:
+        reach.parts.append(LogPart(segment, reach.number, reach.cursor.index, scan.last.index))
+        reach.cursor, reach.time_ns = scan.last, scan.last_time_ns
         reach.last_frame = None
 
 
@@ -523,9 +532,9 @@ def _add_part(catalog: Catalog, segment: SegmentFile, last_index: int, stop: Sto
         reach.parts.append(LogPart(segment, reach.number, after.index, reach.cursor.index))
 
 
-def _end(catalog: Catalog, line: Sequence[Stretch], stop: Stop, reach: Reach) -> None:
+def _end(catalog: Catalog, stretches: Sequence[Stretch], stop: Stop, reach: Reach) -> None:
     """No segment continues the log. Decide whether that is the stop, a gap, or the archive's end."""
-    stretch, wanted = line[reach.number], reach.cursor.index + 1
+    stretch, wanted = stretches[reach.number], reach.cursor.index + 1
     if stop.time_ns == reach.time_ns:
         reach.complete = True
         return
@@ -534,7 +543,7 @@ def _end(catalog: Catalog, line: Sequence[Stretch], stop: Stop, reach: Reach) ->
     later = [
         first for first in catalog.first_indexes(stretch.timeline) if wanted < first <= stretch.fork_index
     ]
-    is_last = reach.number + 1 == len(line)
+    is_last = reach.number + 1 == len(stretches)
     if problem is not None:
         reach.error = problem.error
         if reach.cursor.index and not problem.error.remedy:
@@ -559,15 +568,15 @@ def _cold_error(catalog: Catalog, segment: tuple[Timeline, int]) -> NeumannError
     return Unavailable("a segment has just been thawed", remedy="run the command again")
 
 
-def _end_corrupt(found: SegmentScan, stop: Stop, reach: Reach) -> None:
+def _end_corrupt(scan: SegmentScan, stop: Stop, reach: Reach) -> None:
     """The rest of a segment can't be read. The frames before the corruption are good, and may be enough."""
     if stop.time_ns == reach.time_ns or stop.position == (reach.number, reach.cursor.index):
         reach.complete = True
         return
-    good = f"what is before it can be reached: --until-index {found.last.index}"
-    if found.last_time_ns:
-        good += f" or --until {time_text(found.last_time_ns)}"
-    reach.error = Corrupt(found.corruption, remedy=f"copy that file again; {good}")
+    good = f"what is before it can be reached: --until-index {scan.last.index}"
+    if scan.last_time_ns:
+        good += f" or --until {time_text(scan.last_time_ns)}"
+    reach.error = Corrupt(scan.corruption, remedy=f"copy that file again; {good}")
 
 
 def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | None:
@@ -575,8 +584,8 @@ def _broken_at(catalog: Catalog, stretch: Stretch, index: int) -> SegmentScan | 
     before = catalog.last_to_begin(stretch.timeline, index)
     if before is None:
         return None
-    found = catalog.scan(before, bodies=False)
-    return found if found.end is End.BROKEN else None
+    scan = catalog.scan(before, bodies=False)
+    return scan if scan.end is End.BROKEN else None
 
 
 def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
@@ -587,16 +596,16 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
     )
 
 
-def _find_next_frame(catalog: Catalog, line: Sequence[Stretch], reach: Reach) -> None:
+def _find_next_frame(catalog: Catalog, stretches: Sequence[Stretch], reach: Reach) -> None:
     """Find the first frame after a cut at the end of a segment or of the snapshot."""
     if reach.next_frame is not None:
         return
-    segment = _segment_at(catalog, line[reach.number], reach.cursor.index + 1, bodies=True)
+    segment = _segment_at(catalog, stretches[reach.number], reach.cursor.index + 1, bodies=True)
     if segment is None:
         return
-    behind = [h for h in catalog.headers(segment) if h.last_index > reach.cursor.index]
-    if behind:
-        reach.next_frame = (segment, behind[0])
+    later = [h for h in catalog.headers(segment) if h.last_index > reach.cursor.index]
+    if later:
+        reach.next_frame = (segment, later[0])
 
 
 def survey(
@@ -624,8 +633,8 @@ def survey(
         segment.timeline for segment in catalog.newest()
     }
     snapshots += empty_snapshots(catalog, snapshots, 1)
-    lines, latest, refused = timelines.lineages_in(catalog), None, lost
-    if lines:
+    lineages, latest, refused = timelines.lineages_in(catalog), None, lost
+    if lineages:
         try:
             latest = timelines.lineage_of(catalog, LATEST, running).history
             refused = refused or latest_refusal(catalog, snapshots, latest)
@@ -634,11 +643,11 @@ def survey(
     named = {error.message for error in log.problems}
     unreachable = [refused] if refused is not None and refused.message not in named else []
     recoverable = {
-        str(line.timeline): windows(catalog, snapshots, line.history)
-        for line in lines
-        if line.timeline in own or line.history == latest
+        str(lineage.timeline): windows(catalog, snapshots, lineage.history)
+        for lineage in lineages
+        if lineage.timeline in own or lineage.history == latest
     }
-    return Survey(catalog, log, lines, latest, recoverable, unreachable, notes)
+    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes)
 
 
 def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
@@ -652,37 +661,37 @@ def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -
 
 def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
     """What can be restored along this lineage, oldest first."""
-    line = timelines.stretches(history)
-    found: list[tuple[Window, Position]] = []
-    for snapshot in sorted(_on_line(snapshots, line), key=lambda s: s.position):
-        if (found and snapshot.position <= found[-1][1]) or contradiction(catalog, snapshot.manifest):
+    stretches = timelines.stretches(history)
+    spans: list[tuple[Window, Position]] = []
+    for snapshot in sorted(_on_lineage(snapshots, stretches), key=lambda s: s.position):
+        if (spans and snapshot.position <= spans[-1][1]) or contradiction(catalog, snapshot.manifest):
             continue
-        reach = follow_log(catalog, line, snapshot, Stop(), bodies=False)
+        reach = follow_log(catalog, stretches, snapshot, Stop(), bodies=False)
         window = Window(
-            str(line[reach.number].timeline),
+            str(stretches[reach.number].timeline),
             snapshot.manifest.point.index,
             reach.cursor.index,
             snapshot.manifest.time_ns,
             reach.time_ns,
         )
-        found.append((window, (reach.number, reach.cursor.index)))
-    return [window for window, _ in found if window.last_index]
+        spans.append((window, (reach.number, reach.cursor.index)))
+    return [window for window, _ in spans if window.last_index]
 
 
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:
     """Why a restore to the end of this lineage would be refused, None if it would not. Reads headers only."""
-    line = timelines.stretches(history)
-    newest, rejected = _newest_uncontradicted(catalog, _on_line(snapshots, line))
+    stretches = timelines.stretches(history)
+    newest, rejected = _newest_uncontradicted(catalog, _on_lineage(snapshots, stretches))
     if newest is None:
         return next(iter(rejected), None) or _outside(
-            catalog, snapshots, line, f"there is no base snapshot for timeline {history.timeline}"
+            catalog, snapshots, stretches, f"there is no base snapshot for timeline {history.timeline}"
         )
-    reach = follow_log(catalog, line, newest, Stop(), bodies=False)
-    return None if reach.complete else _refusal(catalog, snapshots, line, LATEST, reach)
+    reach = follow_log(catalog, stretches, newest, Stop(), bodies=False)
+    return None if reach.complete else _refusal(catalog, snapshots, stretches, LATEST, reach)
 
 
 def snapshots_in(disk: Files, directory: str) -> tuple[list[Snapshot], list[str]]:
-    """(usable snapshots, a line for each other one) of a directory. "" has none."""
+    """(usable snapshots, a note for each other one) of a directory. "" has none."""
     snapshots, notes = [], []
     for published in list_published(disk, directory) if directory else ():
         if published.complete and published.manifest is not None:

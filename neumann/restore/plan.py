@@ -1,7 +1,6 @@
 """Plans a restore: the snapshot, the log, notes for the operator, and the disk space needed. Changes nothing.
 
-A plan reads every byte that the restore will use. It is the result of a dry run, and `restore.py` carries it
-out.
+A plan reads every byte that the restore will use. It is the result of a dry run, which `execute.py` executes.
 """
 
 from __future__ import annotations
@@ -49,13 +48,13 @@ from neumann.store.manifests import load_newest
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What wal-replay was asked for. A location is an absolute directory, `host:path`, `s3://...`, or "" for
+    """The options of a restore. A location is an absolute directory, `host:path`, `s3://...`, or "" for
     none. With `repository_alone` the snapshots of the data directory are not used, and never the one with the
     id `without`.
 
     `to` is restored instead of `data_dir`, which then only supplies snapshots. `jobs` log files are fetched
-    at the same time; 0 leaves that to the backend. `running` is the timeline of a cluster that runs, as it
-    says itself. `if_log_end`: see `refuse_changed` in restore.py.
+    at the same time; 0 leaves that to the backend. `running` is the timeline of a running cluster, as it
+    reports it. `if_log_end`: see `refuse_changed` in execute.py.
     """
 
     target: Target
@@ -84,7 +83,7 @@ class Request:
     protect: str = ""
     """`[backup] protect` of the node that is restored."""
     known: Sequence[KnownSegment] = field(default=(), repr=False)
-    """What a cache says about the archive's segments."""
+    """Cached metadata of the archive's segments."""
 
     def __post_init__(self) -> None:
         if self.to and not self.to.startswith("/"):
@@ -212,7 +211,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
     if request.timeline:
         snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
-    path = _find_sound_path(files, catalog, snapshots, request, notes, unused)
+    path = _find_intact_path(files, catalog, snapshots, request, notes, unused)
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
     if not request.as_new_cluster:
@@ -253,7 +252,7 @@ def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
         )
 
 
-def _find_sound_path(
+def _find_intact_path(
     files: Files,
     catalog: Catalog,
     snapshots: list[Snapshot],
@@ -264,13 +263,13 @@ def _find_sound_path(
     """The path from the newest snapshot without any corruption.
 
     If the target can't be reached without a corrupt snapshot, Corrupt names the first one. `unused` has a
-    line for each incomplete snapshot, and explains a gap.
+    note for each incomplete snapshot, and explains a gap.
     """
     corruption: Corrupt | None = None
     while True:
-        begins = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
+        bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
         try:
-            path = find_path(catalog, begins, request.target, request.timeline, request.running)
+            path = find_path(catalog, bases, request.target, request.timeline, request.running)
         except NeumannError as refusal:
             if corruption is None:
                 if isinstance(refusal, ArchiveGap | BeyondArchive):
@@ -304,7 +303,7 @@ def _select_cluster(
 
 def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[str]) -> list[Snapshot]:
     """The snapshots in the data directory that are of the archive's cluster, published or in store/."""
-    found, unused = snapshots_in(env.disk, paths.snapshots)
+    snapshots, unused = snapshots_in(env.disk, paths.snapshots)
     notes += unused
     try:
         stored = load_newest(env.disk, paths.store)
@@ -312,10 +311,14 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
         notes.append(f"{paths.store} is not used: {error}")
         stored = None
     if stored is not None:
-        found.append(Snapshot(stored, paths.store, "store"))
-    own = [snapshot for snapshot in found if not clusters or snapshot.manifest.history.cluster_id in clusters]
-    if len(own) < len(found):
-        notes.append(f"{len(found) - len(own)} snapshots in {paths.root} are of another cluster: not used")
+        snapshots.append(Snapshot(stored, paths.store, "store"))
+    own = [
+        snapshot for snapshot in snapshots if not clusters or snapshot.manifest.history.cluster_id in clusters
+    ]
+    if len(own) < len(snapshots):
+        notes.append(
+            f"{len(snapshots) - len(own)} snapshots in {paths.root} are of another cluster: not used"
+        )
     return own
 
 
@@ -403,7 +406,7 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
     """The target may mean another timeline, or none, when the cluster is stopped for the restore."""
-    timeline = path.line[-1].timeline
+    timeline = path.stretches[-1].timeline
     with contextlib.suppress(WrongHistory):
         if timelines.lineage_of(catalog, path.target).timeline == timeline:
             return []

@@ -55,7 +55,7 @@ from neumann.store.table_writer import write_runs
 FLUSH_ROWS = 100_000
 FLUSH_LOG_BYTES = 32 * 1024 * 1024
 FLUSHED_TABLES_MAX = 64
-"""More are merged: each one is an open file, and one more place to look for a row."""
+"""More are merged: each one is an open file, and one more lookup for each row."""
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
 _COPY_BYTES = 1024 * 1024
@@ -70,13 +70,13 @@ class ContentSummary(NamedTuple):
 
 
 class Replay:
-    """A state on its way from a snapshot to a cut. `directory` has the snapshot's tables."""
+    """A state that advances from a snapshot to a cut. `directory` has the snapshot's tables."""
 
-    def __init__(self, disk: Disk, directory: str, snapshot: Manifest, line: Sequence[Stretch]) -> None:
+    def __init__(self, disk: Disk, directory: str, snapshot: Manifest, stretches: Sequence[Stretch]) -> None:
         self.entries = 0
         self._disk = disk
         self._directory = directory
-        self._line = line
+        self._stretches = stretches
         self._number = len(snapshot.history.records) - 1
         self._state = MachineState.from_manifest(snapshot)
         self._snapshot = snapshot
@@ -115,7 +115,7 @@ class Replay:
         even if the one before had ended."""
         while self._number < number:
             self._number += 1
-            self._state.applied = self._line[self._number].base
+            self._state.applied = self._stretches[self._number].base
             self._state.pause = None
             self._state.ended = None
             self._state.sessions.clear()
@@ -270,15 +270,15 @@ def copy_tables(
         name = names.table_name(ref.digest)
         if disk.exists(f"{target}/{name}"):
             continue
-        place = table_path(files, source, ref.digest)
-        if not files.exists(place):
-            raise Corrupt(f"{place} is missing, and the snapshot's manifest names it")
+        path = table_path(files, source, ref.digest)
+        if not files.exists(path):
+            raise Corrupt(f"{path} is missing, and the snapshot's manifest names it")
         if _is_linked(source, root):
-            disk.link(place, f"{target}/{name}")
-        elif whole := _whole(disk, reuse, ref):
-            disk.link(whole, f"{target}/{name}")
+            disk.link(path, f"{target}/{name}")
+        elif intact := _intact_copy(disk, reuse, ref):
+            disk.link(intact, f"{target}/{name}")
         else:
-            copied += _copy(files, disk, place, f"{target}/{name}")
+            copied += _copy(files, disk, path, f"{target}/{name}")
     disk.sync_dir(target)
     return copied
 
@@ -307,7 +307,7 @@ def copied_bytes(
     """How many bytes `copy_tables` would copy."""
     if _is_linked(source, root):
         return 0
-    missing = [ref for ref in refs if not _whole(disk, reuse, ref)]
+    missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
     return sum(size_of(files, table_path(files, source, ref.digest)) for ref in missing)
 
 
@@ -316,8 +316,8 @@ def _is_linked(source: str, root: str) -> bool:
     return source.startswith(f"{root}/")
 
 
-def _whole(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
-    """The path of an undamaged copy of this table in one of the directories, "" for none."""
+def _intact_copy(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
+    """The path of an intact copy of this table in one of the directories, "" for none."""
     for directory in directories:
         path = f"{directory}/{names.table_name(ref.digest)}"
         if disk.exists(path):
@@ -365,8 +365,8 @@ def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
 def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     """A job for env/worker.py: `read_content` of the published snapshot in `directory`."""
     directory = params["directory"]
-    found = read_content(disk, directory, open_published(disk, directory))
-    return {"rows": found.rows, "content_digest": found.digest.hex()}
+    content = read_content(disk, directory, open_published(disk, directory))
+    return {"rows": content.rows, "content_digest": content.digest.hex()}
 
 
 def _joined(runs: Iterator[Columns]) -> Iterator[Columns]:

@@ -24,16 +24,16 @@ def window_json(window: Window) -> dict[str, Any]:
     }
 
 
-def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
+def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, Any]:
     """The survey and its problems, as `wal-list` prints them."""
-    catalog = found.catalog
+    catalog = survey.catalog
     points = restore_points(catalog, catalog.files)
     return {
         "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
-        "lines": [_line_facts(found, number) for number in range(len(found.lines))],
+        "lines": [_timeline_json(survey, number) for number in range(len(survey.lines))],
         "windows": [
             window_json(window) | {"timeline": timeline}
-            for timeline, windows in found.recoverable.items()
+            for timeline, windows in survey.recoverable.items()
             for window in windows
         ],
         "log": [
@@ -46,7 +46,7 @@ def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
                 "files": run.files,
                 "bytes": run.bytes,
             }
-            for run in found.check.ranges
+            for run in survey.check.ranges
         ],
         "restore_points": [
             {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
@@ -58,7 +58,7 @@ def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
                 "first_index": stretch.marks[0].index,
                 "last_index": stretch.marks[-1].index,
                 "first_time": time_text(stretch.marks[0].time_ns),
-                "last_time": None if stretch.marks[-1].is_wrong else time_text(stretch.marks[-1].time_ns),
+                "last_time": None if stretch.marks[-1].is_skewed else time_text(stretch.marks[-1].time_ns),
                 "error_seconds": round(stretch.error_s, 3),
             }
             for history in catalog.histories.values()
@@ -73,42 +73,42 @@ def survey_json(found: Survey, wrong: Sequence[NeumannError]) -> dict[str, Any]:
             for head in catalog.files
             if catalog.is_partial(head)
         ],
-        "wrong": [str(error) for error in wrong],
-        "notes": found.notes,
+        "wrong": [str(error) for error in problems],
+        "notes": survey.notes,
         "unknown_files": catalog.unknown,
     }
 
 
-def _line_facts(found: Survey, number: int) -> dict[str, Any]:
+def _timeline_json(survey: Survey, number: int) -> dict[str, Any]:
     """One timeline: where it came from, how far it goes, and whether it lives."""
-    line = found.lines[number]
-    made = line.history.records[-1]
-    runs = [run for run in found.check.ranges if run.timeline == line.timeline]
-    since_ns = left_out_since(found.catalog, found.latest, line) if found.latest else None
+    lineage = survey.lines[number]
+    made = lineage.history.records[-1]
+    runs = [run for run in survey.check.ranges if run.timeline == lineage.timeline]
+    since_ns = left_out_since(survey.catalog, survey.latest, lineage) if survey.latest else None
     return {
-        "timeline": str(line.timeline),
+        "timeline": str(lineage.timeline),
         "made": time_text(made.time_ns),
         "restored_to": time_text(made.fork_time_ns) if made.parent else None,
         "last_time": time_text(max(run.last_time_ns for run in runs)) if runs else None,
         "writes": sum(run.entries for run in runs),
-        "state": timeline_state(found, number),
+        "state": timeline_state(survey, number),
         "left_out_since": time_text(since_ns) if since_ns is not None else None,
         "parent": str(made.parent) if made.parent else None,
     }
 
 
-def timeline_state(found: Survey, number: int) -> str:
-    """The state of `found.lines[number]`: "lives", "left", "may live", "ended" or "retired"."""
-    line = found.lines[number]
-    if line.ended_ns is not None:
+def timeline_state(survey: Survey, number: int) -> str:
+    """The state of `survey.lines[number]`: "lives", "left", "may live", "ended" or "retired"."""
+    lineage = survey.lines[number]
+    if lineage.ended_ns is not None:
         return "ended"
-    if line.timeline in found.catalog.retired:
+    if lineage.timeline in survey.catalog.retired:
         return "retired"
-    if line.history == found.latest:
+    if lineage.history == survey.latest:
         return "lives"
     is_left = any(
-        not has_writes(found.catalog, line.timeline, after_ns=later.made_ns)
-        for later in found.lines[number + 1 :]
-        if later.timeline not in found.catalog.retired
+        not has_writes(survey.catalog, lineage.timeline, after_ns=later.made_ns)
+        for later in survey.lines[number + 1 :]
+        if later.timeline not in survey.catalog.retired
     )
     return "left" if is_left else "may live"

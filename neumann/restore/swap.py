@@ -45,9 +45,9 @@ def finish_or_undo(disk: Disk, root: str) -> str:
     Every start, and every tool that changes the directory, calls this first.
     """
     paths = Paths(root)
-    said = renames.finish(disk, paths)
+    outcome = renames.finish(disk, paths)
     disk.remove_tree(staging(paths).root)
-    return said
+    return outcome
 
 
 def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int) -> str:
@@ -55,9 +55,9 @@ def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int) -> str:
     fresh = staging(paths)
     inside = fresh.root.removeprefix(f"{paths.root}/")
     old_id, moves = aside_moves(disk, paths, now_ns)
-    place = tuple((f"{inside}/{part}", part) for part in (names.RAFT, names.STORE))
-    assert all(disk.exists(f"{paths.root}/{source}") for source, _ in place)
-    renames.run(disk, paths, Journal(purpose, moves, place, (inside,)))
+    installs = tuple((f"{inside}/{part}", part) for part in (names.RAFT, names.STORE))
+    assert all(disk.exists(f"{paths.root}/{source}") for source, _ in installs)
+    renames.run(disk, paths, Journal(purpose, moves, installs, (inside,)))
     return old_id
 
 
@@ -69,17 +69,17 @@ def set_aside(disk: Disk, paths: Paths, purpose: str, now_ns: int) -> str:
     return old_id
 
 
-def rejoin(disk: Disk, root: str, now_ns: int, may_go: Callable[[], None] = lambda: None) -> str:
+def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None] = lambda: None) -> str:
     """`neumann-admin rejoin` on a stopped server: set its state aside, so that it joins as new.
 
-    InUse if the server runs, NotFound if there is no state. `may_go` raises if the state has to stay. It is
-    called while the directory is locked.
+    InUse if the server runs, NotFound if there is no state. `check_consent` raises if the state has to stay.
+    It is called while the directory is locked.
     """
     paths = Paths(root)
     release = disk.lock(paths.lock)
     try:
         finish_or_undo(disk, root)
-        may_go()
+        check_consent()
         aside_id = set_aside(disk, paths, "rejoin", now_ns)
     finally:
         release()
@@ -137,10 +137,10 @@ def list_aside(disk: Disk, root: str) -> list[Aside]:
 
 def delete_aside(disk: Disk, root: str, aside_id: str) -> int:
     """Delete one of them permanently. Returns its size. NotFound for an unknown id."""
-    found = find_aside(disk, root, aside_id)
-    disk.remove_tree(found.path)
+    aside = find_aside(disk, root, aside_id)
+    disk.remove_tree(aside.path)
     disk.sync_dir(Paths(root).aside)
-    return found.bytes
+    return aside.bytes
 
 
 def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
@@ -152,18 +152,18 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
     release = disk.lock(paths.lock)
     try:
         finish_or_undo(disk, root)
-        found = find_aside(disk, root, aside_id)
-        parts = [part for part in (names.RAFT, names.STORE) if part in found.holds]
+        aside = find_aside(disk, root, aside_id)
+        parts = [part for part in (names.RAFT, names.STORE) if part in aside.holds]
         if not parts:
             raise RefusedByState(
-                f"{found.path} holds no state of a node, only {', '.join(found.holds)}",
+                f"{aside.path} holds no state of a node, only {', '.join(aside.holds)}",
                 remedy="look at it with neumann-admin inspect",
             )
         replaced, moves = aside_moves(disk, paths, now_ns)
-        place = tuple((f"{names.ASIDE}/{aside_id}/{part}", part) for part in parts)
-        renames.run(disk, paths, Journal("return", moves, place))
-        if not disk.list(found.path):
-            disk.remove_tree(found.path)
+        installs = tuple((f"{names.ASIDE}/{aside_id}/{part}", part) for part in parts)
+        renames.run(disk, paths, Journal("return", moves, installs))
+        if not disk.list(aside.path):
+            disk.remove_tree(aside.path)
         return replaced
     finally:
         release()
@@ -173,7 +173,7 @@ def find_aside(disk: Disk, root: str, aside_id: str) -> Aside:
     """The old state with this id. BadInput for what can't be an id, NotFound for an unknown one."""
     if not aside_id or "/" in aside_id or aside_id.startswith("."):
         raise BadInput(f"invalid aside id {aside_id!r}", remedy=_REMEDY)
-    for found in list_aside(disk, root):
-        if found.id == aside_id:
-            return found
+    for aside in list_aside(disk, root):
+        if aside.id == aside_id:
+            return aside
     raise NotFound(f"nothing is set aside as {aside_id}", remedy=_REMEDY)

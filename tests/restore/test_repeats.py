@@ -48,10 +48,10 @@ def test_again_says_that_the_directory_has_gone_on(tmp_path: Path) -> None:
     run_restore(wanted)
     rows = rows_in(DISK, cluster.root)
     again = run_restore(wanted)
-    assert again.already and not again.has_gone_on
+    assert again.already and not again.has_advanced
     written = Cluster.restored(cluster, cluster.root, rows).put("since", 4)
     again = run_restore(wanted)
-    assert again.already and again.has_gone_on and again.end_index == written.last
+    assert again.already and again.has_advanced and again.end_index == written.last
     anew = run_restore(replace(wanted, again=True, timeline=own(cluster)))
     assert not anew.already and rows_in(DISK, cluster.root) == rows
 
