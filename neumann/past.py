@@ -53,10 +53,10 @@ class PastState:
 
     def get(self, table: str, key: str) -> Row | None:
         """The row, or None."""
-        found = self._rows.get(row_key(text("table", table), text("key", key)))
-        if found is None or found[0] is None:
+        version = self._rows.get(row_key(text("table", table), text("key", key)))
+        if version is None or version[0] is None:
             return None
-        return Row(table, key, unpack_value(found[0]), found[1], found[2])
+        return Row(table, key, unpack_value(version[0]), version[1], version[2])
 
     def scan(
         self,
@@ -140,8 +140,11 @@ def open_newest(disk: Disk, root: str) -> PastState:
         try:
             if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
                 return _open(disk, paths.store, manifest)
-            if disk.exists(paths.snapshots) and (found := newest_complete(disk, paths.snapshots)) is not None:
-                return open_snapshot(disk, found.path)
+            if (
+                disk.exists(paths.snapshots)
+                and (published := newest_complete(disk, paths.snapshots)) is not None
+            ):
+                return open_snapshot(disk, published.path)
         except FileNotFoundError:
             if attempt == _ATTEMPTS:
                 raise

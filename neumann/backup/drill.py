@@ -1,4 +1,4 @@
-"""Restore tests: real restores into a scratch directory, with the code of `wal-replay`."""
+"""Restore tests: real restores into a scratch directory, with the code of `restore`."""
 
 from __future__ import annotations
 

@@ -92,8 +92,8 @@ def _resolve_backup(repository: RepositoryFiles | None, request: Request) -> Req
     if target.exclusive:
         raise BadInput("--exclusive does not apply to a backup", remedy="use --until-index N --exclusive")
     backups = repository.backups(with_records=names.parse_snapshot(target.name) is None)
-    found, timeline = backup_target(repository.find(target.name, backups))
-    return replace(request, target=found, timeline=request.timeline or timeline)
+    resolved, timeline = backup_target(repository.find(target.name, backups))
+    return replace(request, target=resolved, timeline=request.timeline or timeline)
 
 
 def _means_backup(repository: RepositoryFiles, name: str) -> bool:

@@ -24,10 +24,10 @@ _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_data_dir
 def aside_list(call: Call, data_dir: str | None) -> None:
     """List old state that a restore, a rejoin or a repair has set aside. Never deleted automatically."""
-    found = [a._asdict() for a in swap.list_aside(RealDisk(), call.data_dir(data_dir))]
+    states = [a._asdict() for a in swap.list_aside(RealDisk(), call.data_dir(data_dir))]
     columns = ("id", "bytes", "holds", "path")
-    rows = [[a["id"], output.size(a["bytes"]), " ".join(a["holds"]), a["path"]] for a in found]
-    call.show({"aside": found}, lambda: output.table(columns, rows) if rows else "nothing is set aside")
+    rows = [[a["id"], output.size(a["bytes"]), " ".join(a["holds"]), a["path"]] for a in states]
+    call.show({"aside": states}, lambda: output.table(columns, rows) if rows else "nothing is set aside")
 
 
 @subcommand("aside-return")
@@ -41,11 +41,11 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     voter. Stop the other nodes too, and run rejoin on each.
     """
     disk, root = RealDisk(), call.data_dir(data_dir)
-    found = swap.find_aside(disk, root, aside_id)
-    left = left_by(disk, Paths(root), Paths(found.path))
+    aside = swap.find_aside(disk, root, aside_id)
+    left = left_by(disk, Paths(root), Paths(aside.path))
     if left is not None:
         call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
-    call.confirm(f"Replace raft/ and store/ of {root} with {found.path}?", yes)
+    call.confirm(f"Replace raft/ and store/ of {root} with {aside.path}?", yes)
     text, steps = f"returned {aside_id}", []
     if left is None:
         with changing(root):
@@ -53,7 +53,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
             give_to_owner(root)
     else:
         config = find_node(call, NodeOptions(root))
-        report = begin(config, aside=found.path)
+        report = begin(config, aside=aside.path)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = [report.text, *next_steps(config)]
@@ -69,8 +69,8 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
 def aside_delete(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> None:
     """Permanently delete the state that was set aside as ID."""
     disk, root = RealDisk(), call.data_dir(data_dir)
-    found = swap.find_aside(disk, root, aside_id)
-    call.confirm(f"Delete {found.path} ({output.size(found.bytes)}) permanently?", yes)
+    aside = swap.find_aside(disk, root, aside_id)
+    call.confirm(f"Delete {aside.path} ({output.size(aside.bytes)}) permanently?", yes)
     with changing(root):
         freed = swap.delete_aside(disk, root, aside_id)
     call.show({"deleted": aside_id, "bytes": freed}, lambda: f"deleted {aside_id}, {output.size(freed)}")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from neumann.backup.repository import RepositoryFiles
     from neumann.restore.coverage import ClusterView
 
-_ASK_TIMEOUT_S = 3.0
+_QUERY_TIMEOUT_S = 3.0
 _ARCHIVE_OPTIONS = (
     click.option(
         "--repo", metavar="R", help="Repository with wal/ and snapshots/: DIR, HOST:PATH or s3://BUCKET/..."
@@ -85,28 +85,28 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
 @contextlib.contextmanager
 def open_backends() -> Iterator[Backends]:
     """Access to files here, on other hosts and in object stores, while the `with` block runs."""
-    found = Backends(RealDisk())
+    backends = Backends(RealDisk())
     try:
-        yield found
+        yield backends
     finally:
-        found.close()
+        backends.close()
 
 
 def local(path: str | None) -> str:
     """An absolute path, from the working directory. `host:path` and URLs stay as they are; "" for none.
 
-    What is read there may have been made by anybody. So no link in it may lead out of it.
+    What is read there is untrusted, so no link in it may lead out of it.
     """
-    found = resolve_location(path)
-    if found.startswith("/"):
-        check_links(found, "name the directory that it leads to: --wal-dir, --snapshot-dir", _OF_ARCHIVES)
-    return found
+    location = resolve_location(path)
+    if location.startswith("/"):
+        check_links(location, "name the directory that it leads to: --wal-dir, --snapshot-dir", _OF_ARCHIVES)
+    return location
 
 
 _OF_ARCHIVES = re.compile(
     r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
-"""What may be in a directory that is read. A person may keep other things beside it."""
+"""What may be in a directory that is read. An operator may keep other things beside it."""
 
 
 def resolve_location(path: str | None) -> str:
@@ -118,7 +118,7 @@ def resolve_location(path: str | None) -> str:
 
 
 class ArchiveOptions(NamedTuple):
-    """--repo, --wal-dir and --snapshot-dir, as they were typed."""
+    """--repo, --wal-dir and --snapshot-dir, as they were given."""
 
     repo: str | None = None
     wal_dir: str | None = None
@@ -215,7 +215,7 @@ def query_cluster(call: Call) -> ClusterView:
     if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
     try:
-        status = replace(call, timeout_s=min(call.timeout_s, _ASK_TIMEOUT_S)).node.get("/admin/status").body
+        status = replace(call, timeout_s=min(call.timeout_s, _QUERY_TIMEOUT_S)).node.get("/admin/status").body
         if "cluster_id" in status:
             is_caught_up = status["archive"]["on"] and not status["archive"]["lag_entries"]
             return ClusterView(archived_in(status), is_running=True, is_caught_up=is_caught_up)
@@ -238,7 +238,7 @@ def running_timeline(call: Call) -> str:
 
 
 class NodeOptions(NamedTuple):
-    """--data-dir, --node-id and --advertise, as they were typed."""
+    """--data-dir, --node-id and --advertise, as they were given."""
 
     data_dir: str | None = None
     node_id: str | None = None
@@ -271,7 +271,7 @@ def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
 
 @contextlib.contextmanager
 def changing(root: str) -> Iterator[None]:
-    """Around work that replaces the state in a data directory: Ctrl-C says whether that was done.
+    """Around work that replaces the state in a data directory: Ctrl-C reports whether that was done.
     Refused where a link leads out of the directory."""
     check_links(root)
     before = _member_in(root)
@@ -291,7 +291,7 @@ def changing(root: str) -> Iterator[None]:
 
 
 def _member_in(root: str) -> bytes:
-    """The identity of the member whose state lies there; b"" for none. Each new state has another one."""
+    """The identity of the member whose state is there; b"" for none. Each new state has another one."""
     paths = Paths(root)
     try:
         return read_file(RealDisk(), paths.identity) if RealDisk().exists(paths.vote) else b""

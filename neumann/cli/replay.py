@@ -1,4 +1,4 @@
-"""wal-replay (alias backup-restore): restore a node's directory to a point in time, or print the plan."""
+"""restore (also wal-replay, backup-restore): restore a data directory to a point in time."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ from neumann.runtime import file_env
 @click.option("--again", is_flag=True, help="Restore again, even if this target was restored here before.")
 @if_log_end_option
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
+def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
     """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...), or to a BACKUP.
 
     Stop the server first. The old state of the data directory goes to aside/.
@@ -87,41 +87,41 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, **given: Any) -> None:
     full or was modified concurrently, 9 if the state forbids it, and 10 if a location is missing, or has no
     log although the log was archived.
     """
-    request = _request(call, dry_run=dry_run, **given)
+    request = _request(call, dry_run=dry_run, **options)
     with changing(request.root), open_archive(call, request.repo) as (files, repository):
-        facts, report = _run(call, file_env(files), repository, request, dry_run, yes)
+        summary, report = _run(call, file_env(files), repository, request, dry_run, yes)
     if report is None:
-        text = "\n".join([*plan_lines(facts), "the same command without --dry-run will reach this point"])
-        call.show({"dry_run": True, "plan": facts}, lambda: text)
+        text = "\n".join([*plan_lines(summary), "the same command without --dry-run will reach this point"])
+        call.show({"dry_run": True, "plan": summary}, lambda: text)
         return
     give_to_owner(request.root)
-    done = _report_facts(report)
-    call.show({"dry_run": False, "plan": facts, "restored": done}, lambda: _report_text(report, request))
+    done = _report_json(report)
+    call.show({"dry_run": False, "plan": summary, "restored": done}, lambda: _report_text(report, request))
     if request.is_restore_test and not report.already:
-        _compare_rows(call, facts, report.restored)
+        _compare_rows(call, summary, report.restored)
 
 
-def _request(call: Call, *, dry_run: bool, **given: Any) -> Request:
-    target, timeline = given["target"].parse(given["backup"]), given["target"].timeline
-    needed = not dry_run and not given["to"]
-    archive, wal_dir = given["archive"], local(given["archive"].wal_dir)
+def _request(call: Call, *, dry_run: bool, **options: Any) -> Request:
+    target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
+    needed = not dry_run and not options["to"]
+    archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
     repo = configured_repo(call, archive)
     return Request.of(
         target,
-        find_node(call, given["node"], needed=needed),
+        find_node(call, options["node"], needed=needed),
         repo=repo,
         wal_dir=wal_dir,
         snapshot_dir=local(archive.snapshot_dir),
-        include_tail=local(given["include_tail"]),
+        include_tail=local(options["include_tail"]),
         timeline=timeline,
-        to=resolve_location(given["to"]),
-        index_jump=given["index_jump"],
-        as_new_cluster=given["as_new_cluster"],
-        start_paused=given["start_paused"],
-        delta=given["delta"],
-        again=given["again"],
-        if_log_end=given["if_log_end"],
-        jobs=given["jobs"] or 0,
+        to=resolve_location(options["to"]),
+        index_jump=options["index_jump"],
+        as_new_cluster=options["as_new_cluster"],
+        start_paused=options["start_paused"],
+        delta=options["delta"],
+        again=options["again"],
+        if_log_end=options["if_log_end"],
+        jobs=options["jobs"] or 0,
     )
 
 
@@ -130,17 +130,17 @@ def _run(
 ) -> tuple[dict[str, Any], RestoreReport | None]:
     cluster = query_cluster(call) if dry_run or request.is_restore_test else NO_CLUSTER
     with planned(env, request, repository, cluster=cluster, dry_run=dry_run) as plan:
-        facts = plan_json(plan)
+        summary = plan_json(plan)
         if dry_run:
-            return facts, None
-        for line in plan_lines(facts):
+            return summary, None
+        for line in plan_lines(summary):
             call.note(line)
         if plan.set_aside_bytes and sys.stdin.isatty():
             call.confirm("Continue?", yes)
-        return facts, _execute(env, plan, call)
+        return summary, _execute(env, plan, call)
 
 
-def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> None:
+def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) -> None:
     """WrongHistory if the running cluster has other rows. Nothing is compared if it has written since."""
     if call.admin is None and call.config is None:
         return
@@ -152,11 +152,11 @@ def _compare_rows(call: Call, facts: Mapping[str, Any], restored: Restored) -> N
         return
     if "cluster_id" not in status:
         return
-    archive, line = status["archive"], (status["cluster_id"], status["timeline"])
-    is_same_moment = archive["through"] == restored.reached_index <= stats["index"]
+    archive, running = status["archive"], (status["cluster_id"], status["timeline"])
+    is_same_index = archive["through"] == restored.reached_index <= stats["index"]
     if (
-        line != (facts["cluster_id"], facts["cut"]["timeline"])
-        or not is_same_moment
+        running != (summary["cluster_id"], summary["cut"]["timeline"])
+        or not is_same_index
         or archive["lag_entries"]
     ):
         return
@@ -178,17 +178,17 @@ def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:
                 return execute_plan(env, plan, progress)
             import asyncio
 
-            return execute_plan(env, plan, progress, asyncio.run(_ask_peers(plan, call)))
+            return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, call)))
     finally:
         gc.enable()
 
 
-async def _ask_peers(plan: Plan, call: Call) -> PeerReplies:
+async def _query_peers(plan: Plan, call: Call) -> PeerReplies:
     from neumann.env.net import RealNet
     from neumann.env.tls import tls_of
 
     assert call.config is not None, "it names the peers"
-    net = RealNet(tls_of(call.config.security))  # peers answer only to a node's certificate, not to a token
+    net = RealNet(tls_of(call.config.security))  # peers accept only a node's certificate, not a token
     try:
         return await query_peers(net, plan.request.peers, plan.path.cut.history.cluster_id)
     finally:
@@ -225,8 +225,8 @@ def plan_json(plan: Plan) -> dict[str, Any]:
             "timeline": str(cut.history.timeline),
             "inside_frame": cut.next_frame is not None and cut.next_frame == cut.last_frame,
         },
-        "taken": _entry_facts(taken),
-        "not_taken": _entry_facts(not_taken),
+        "taken": _entry_json(taken),
+        "not_taken": _entry_json(not_taken),
         "as_new_cluster": request.as_new_cluster,
         "becomes": path.seen.number + 1,
         "sole_voter": request.node_id,
@@ -237,9 +237,9 @@ def plan_json(plan: Plan) -> dict[str, Any]:
     }
 
 
-def plan_lines(facts: dict[str, Any]) -> list[str]:
-    """The plan for a person."""
-    snapshot, log = facts["snapshot"], facts["log"]
+def plan_lines(summary: dict[str, Any]) -> list[str]:
+    """The plan as text."""
+    snapshot, log = summary["snapshot"], summary["log"]
     begin = f"{snapshot['index']:,}  {snapshot['time']}  timeline {snapshot['timeline']}"
     if not snapshot["index"]:
         begin = "none is needed: the log starts with the first entry"
@@ -253,29 +253,31 @@ def plan_lines(facts: dict[str, Any]) -> list[str]:
     else:
         lines.append("log        none is needed")
     for title, key in (("cut after", "taken"), ("not taken", "not_taken")):
-        if entry := facts[key]:
+        if entry := summary[key]:
             lines.append(f"{title}  {entry['index']:,}  {entry['time']}  {entry['what']}")
-    if facts["cut"]["inside_frame"]:
+    if summary["cut"]["inside_frame"]:
         lines.append("           both were proposed together: the cut is inside of one frame of the log")
-    becomes = "a new cluster, timeline 1" if facts["as_new_cluster"] else f"timeline {facts['becomes']}"
-    lines.append(f"becomes    {becomes}, sole voter {facts['sole_voter']}")
-    sizes = f"needs {output.size(facts['needed_bytes'])}, {output.size(facts['free_bytes'])} free"
-    if facts["set_aside_bytes"]:
-        lines.append(f"sets aside raft/ store/ -> aside/ ({output.size(facts['set_aside_bytes'])}; {sizes})")
+    becomes = "a new cluster, timeline 1" if summary["as_new_cluster"] else f"timeline {summary['becomes']}"
+    lines.append(f"becomes    {becomes}, sole voter {summary['sole_voter']}")
+    sizes = f"needs {output.size(summary['needed_bytes'])}, {output.size(summary['free_bytes'])} free"
+    if summary["set_aside_bytes"]:
+        lines.append(
+            f"sets aside raft/ store/ -> aside/ ({output.size(summary['set_aside_bytes'])}; {sizes})"
+        )
     else:
         lines.append(f"sets aside nothing ({sizes})")
-    return lines + [f"note       {note}" for note in facts["notes"]]
+    return lines + [f"note       {note}" for note in summary["notes"]]
 
 
-def _entry_facts(entry: EntrySummary | None) -> dict[str, object] | None:
+def _entry_json(entry: EntrySummary | None) -> dict[str, object] | None:
     return None if entry is None else {**entry._asdict(), "time": time_text(entry.time_ns)}
 
 
-def _report_facts(report: RestoreReport) -> dict[str, Any]:
+def _report_json(report: RestoreReport) -> dict[str, Any]:
     restored = report.restored
     return {
         "already": report.already,
-        "has_gone_on": report.has_gone_on,
+        "has_gone_on": report.has_advanced,
         "index": restored.reached_index,
         "time": time_text(restored.reached_time_ns),
         "rows": restored.rows,
@@ -292,7 +294,7 @@ def _report_facts(report: RestoreReport) -> dict[str, Any]:
 
 def _report_text(report: RestoreReport, request: Request) -> str:
     restored, root = report.restored, request.root
-    if report.has_gone_on:
+    if report.has_advanced:
         return (
             f"already restored: {root} was restored to this point at {_made(restored)}, and has since "
             f"advanced to index {output.count(report.end_index)}; nothing was changed. --again repeats the "
