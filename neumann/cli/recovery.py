@@ -110,7 +110,7 @@ def next_steps(config: Config) -> list[str]:
     """What to do after a cluster was begun with this node."""
     return [
         f"next  {steps_after_bootstrap(config.node.id, config.node.others)}",
-        "next  neumann-admin cluster-status",
+        "next  neumann-admin status",
     ]
 
 

@@ -30,6 +30,7 @@ from neumann.format.restored import Restored
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Pause
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.replay import ContentSummary, copy_tables, read_content
 from neumann.snapshot.log_base import create_log
@@ -185,8 +186,8 @@ def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, inde
 
 def continue_alone(root: str, node_id: str) -> str:
     """The command that rebuilds a sole voter from its snapshot and its log. It needs no configuration."""
-    options = f"--data-dir {quote(root)} --node-id {node_id}"
-    return f"neumann-admin init-cluster --bootstrap --new-timeline {options}"
+    options = "--data-dir", root, "--node-id", node_id
+    return admin_command("init-cluster", "--bootstrap", "--new-timeline", *options)
 
 
 def has_log(disk: Disk, paths: Paths) -> bool:
@@ -203,7 +204,7 @@ def leftover_log_error(root: str) -> RefusedByState:
     return RefusedByState(
         f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
         remedy=f"restore from a backup with --include-tail {quote(root)}; or set the log aside: "
-        f"neumann-admin rejoin --data-dir {quote(root)}",
+        + admin_command("rejoin", "--data-dir", root),
     )
 
 

@@ -14,6 +14,7 @@ from neumann.archive.sources import Source
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.names import Paths
+from neumann.remedy import admin_command
 from neumann.restore.path import Window, empty_snapshots, snapshots_in, windows
 from neumann.store.manifests import load_newest
 
@@ -141,5 +142,5 @@ def check_end(location: str, own: Archived, timeline: str, last_index: int) -> N
     raise ArchiveGap(
         f"a restore from {location} alone {reached}, and the cluster has archived its log up to index "
         f"{own.through} of timeline {own.timeline}",
-        remedy="copy the missing files there, or take a new base backup: neumann-admin backup-create",
+        remedy=f"copy the missing files there, or take a new base backup: {admin_command('backup')}",
     )

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from shlex import quote
 from typing import Any, NamedTuple
 
 from neumann.archive.catalog import Catalog, log_end
@@ -36,6 +35,7 @@ from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.progress import Progress
+from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.adopt import (
     Adopted,
@@ -354,9 +354,9 @@ def _check_own_cluster(env: Env, paths: Paths, plan: Plan) -> None:
         return
     cluster_id = plan.path.cut.history.cluster_id
     if own.cluster_id != cluster_id and not plan.request.as_new_cluster:
+        rejoin = admin_command("rejoin", "--data-dir", paths.root)
         raise WrongHistory(
             f"{paths.root} is a member of cluster {own.cluster_id.hex()}, and the archive is of "
             f"{cluster_id.hex()}",
-            remedy=f"neumann-admin rejoin --data-dir {quote(paths.root)} sets its state aside; or use "
-            "--to DIR",
+            remedy=f"{rejoin} sets its state aside; or use --to DIR",
         )

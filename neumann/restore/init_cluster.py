@@ -32,6 +32,7 @@ from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.adopt import (
     Adopted,
@@ -56,7 +57,7 @@ from neumann.wal.segment_file import End
 from neumann.wal.slots import TwoSlotFile
 
 _NESTED = "var/lib/neumann"
-_RESTORE = "restore from the archive: wal-replay"
+_RESTORE = f"restore from the archive: {admin_command('restore')}"
 CHECK = f"{__name__}:check_state"
 
 

@@ -8,13 +8,15 @@ from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, SyncMark
+from neumann.remedy import admin_command
 from neumann.restore.adopt import continue_alone
 from neumann.snapshot import publish
 from neumann.store import pair
 
+_BOOTSTRAP = "init-cluster", "--bootstrap"
 _PUT_THERE = (
-    "to continue with what was put there: stop the node, move raft/ away, then neumann-admin init-cluster "
-    "--bootstrap; to continue as a member of the cluster: neumann-admin rejoin"
+    f"to continue with what was put there: stop the node, move raft/ away, then {admin_command(*_BOOTSTRAP)}"
+    "; to continue as a member of the cluster: neumann-admin rejoin"
 )
 
 
@@ -28,11 +30,12 @@ def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: Sync
     """RefusedByState unless the member can continue from `manifest`, the newest one in store/."""
     history = manifest.history
     if pair.is_copied(disk, paths):
-        here = "neumann-admin init-cluster --bootstrap --new-timeline"
         newest = publish.latest(disk, paths.snapshots) or manifest.snapshot_id
+        keep = admin_command(*_BOOTSTRAP, "--new-timeline")
+        adopt = admin_command(*_BOOTSTRAP, "--new-timeline", "--snapshot", newest)
         raise RefusedByState(
             f"a backup with snapshot {newest} was copied over the state of this node",
-            remedy=f"stop the node, and choose: {here} --snapshot {newest} takes the backup; {here} takes "
+            remedy=f"stop the node, and choose: {adopt} takes the backup; {keep} takes "
             "what was here before, with its newest writes; while others serve: neumann-admin rejoin",
         )
     if not is_own(manifest, identity):

@@ -230,7 +230,7 @@ def test_init_cluster_adopts_what_a_backup_left(admin: Admin, data: Path) -> Non
     adopted = admin(*words)
     assert adopted.code == 0, adopted.err
     assert adopted.out.startswith("adopted snapshot ")
-    assert "neumann-admin cluster-status" in adopted.out
+    assert "neumann-admin status" in adopted.out
     assert admin("verify-checksums", "--data-dir", data).code == 0
     assert admin(*words).out.startswith("already initialised")
 
