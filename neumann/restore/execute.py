@@ -111,14 +111,6 @@ def access_denied(peer: str) -> InUse:
 _NO_PEERS = PeerReplies(Seen())
 
 
-async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
-    """Query the peers of the request, then execute the plan."""
-    peers = {} if plan.request.is_restore_test else plan.request.peers
-    return execute_plan(
-        env, plan, progress, await query_peers(env.net, peers, plan.path.cut.history.cluster_id)
-    )
-
-
 def execute_plan(
     env: Env, plan: Plan, progress: Progress | None = None, peers: PeerReplies = _NO_PEERS
 ) -> RestoreReport:

@@ -17,10 +17,10 @@ from neumann.env.files import read_file
 from neumann.env.interfaces import ReadableFile
 from neumann.format import manifest as manifest_format
 from neumann.format.ids import LogPoint
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, copy_tree, make_env
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
+from tests.support.restores import restore
 
 DAY = 86_400 * SECOND
 

@@ -22,12 +22,12 @@ from neumann.backup.repository import MARKED, PIN, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.format.frame import HEADER_BYTES
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.backup.conftest import problems_in
 from tests.backup.months import DAY, Months, files_in
 from tests.support.cluster import BIN, must
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
+from tests.support.restores import restore
 
 HOUR = 3600 * SECOND
 KEEP = Keep(2, 4, 20)

@@ -19,10 +19,10 @@ from neumann.backup.listing import list_repository
 from neumann.backup.policy import Keep
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, WrongHistory
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.backup.months import DAY, Months, files_in
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, make_env, rows_in, segment_files
+from tests.support.restores import restore
 
 KEEP = Keep(1, 1, 1)
 

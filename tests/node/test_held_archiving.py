@@ -12,11 +12,11 @@ from neumann.archive.targets import parse_target
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.restore.adopt import empty_base
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from neumann.runtime import real_env
 from tests.replica.test_archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, until, write_rows
+from tests.support.restores import restore
 
 
 async def make_clone(root: Path, node_id: str) -> None:

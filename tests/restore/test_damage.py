@@ -32,9 +32,9 @@ from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
 from neumann.format.table import prints_of
-from neumann.restore.execute import restore
 from neumann.restore.plan import Plan, Request, plan_restore
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
+from tests.support.restores import restore
 
 DISK = RealDisk()
 

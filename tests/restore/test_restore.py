@@ -32,7 +32,7 @@ from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.special import Marker
 from neumann.restore import replay
 from neumann.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.execute import RestoreReport
 from neumann.restore.path import survey
 from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
@@ -48,6 +48,7 @@ from tests.support.histories import (
     rows_in,
     segment_files,
 )
+from tests.support.restores import restore
 
 DISK = RealDisk()
 

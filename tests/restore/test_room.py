@@ -13,10 +13,10 @@ from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.restore.test_restore import request
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
+from tests.support.restores import restore
 
 DISK = RealDisk()
 LATEST = parse_target(until="latest")

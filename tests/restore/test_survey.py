@@ -13,11 +13,11 @@ from neumann.archive.sources import Source
 from neumann.archive.targets import parse_target
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
-from neumann.restore.execute import restore
 from neumann.restore.path import survey
 from neumann.restore.plan import plan_restore
 from tests.restore.test_restore import DISK, request, run_restore
 from tests.support.histories import SECOND, T0, Cluster, make_env, segment_files
+from tests.support.restores import restore
 
 LATEST = parse_target(until="latest")
 

@@ -20,12 +20,12 @@ from neumann.errors import BeyondArchive, NeumannError
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
-from neumann.restore.execute import restore
 from neumann.restore.plan import Request, plan_restore
 from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World
 from tests.support.histories import make_env, rows_in
+from tests.support.restores import restore
 
 SECOND_NS = 1_000_000_000
 LIMIT_S = 30.0

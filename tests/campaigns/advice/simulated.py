@@ -28,7 +28,6 @@ from neumann.format.command import encode_put, pack_value
 from neumann.node import rejoin
 from neumann.node.formation import remedy_elsewhere
 from neumann.restore import swap
-from neumann.restore.execute import restore
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
@@ -39,6 +38,7 @@ from tests.campaigns.sim.machine import SHARED_ROOT, Machine
 from tests.campaigns.sim.rot import log_spots
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.world import World
+from tests.support.restores import restore
 
 FATES = {
     "whole": 6,

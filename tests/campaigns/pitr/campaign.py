@@ -26,12 +26,12 @@ from neumann.archive.sources import Source
 from neumann.archive.targets import Target, TargetKind, parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
-from neumann.restore.execute import restore
 from neumann.restore.path import survey
 from neumann.restore.plan import Request, plan_restore
 from tests.restore.branches import BEYOND, Branches, Line
 from tests.restore.wrong_clocks import KINDS, WrongAnswer, run_clocks
 from tests.support.histories import make_env, rows_in
+from tests.support.restores import restore
 
 TARGETS_A_SEED = 20
 DISK = RealDisk()

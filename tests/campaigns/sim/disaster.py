@@ -17,7 +17,7 @@ from neumann.archive.targets import Target, parse_target
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
 from neumann.restore import swap
-from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.execute import RestoreReport
 from neumann.restore.plan import Request, plan_restore
 from neumann.store.manifests import load_newest
 from tests.campaigns.sim.checkers.violation import require
@@ -25,6 +25,7 @@ from tests.campaigns.sim.disk import SimCrash
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.settings import ARCHIVE
 from tests.campaigns.sim.world import World
+from tests.support.restores import restore
 
 STARTED_LIMIT_S = 20.0
 WATCHED_S = 2.0

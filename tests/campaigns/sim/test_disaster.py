@@ -10,13 +10,14 @@ from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
 from neumann.format.command import encode_put, pack_value
 from neumann.node import fencing
-from neumann.restore.execute import RestoreReport, restore
+from neumann.restore.execute import RestoreReport
 from neumann.restore.plan import Plan
 from tests.campaigns.sim import disaster
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disaster import rejoin, strike
 from tests.campaigns.sim.keeping import keep_all_up
 from tests.campaigns.sim.world import World
+from tests.support.restores import restore
 
 LIMIT_S = 20.0
 ARCHIVED_SEEDS = ("disaster/0", "disaster/8")

@@ -1,0 +1,13 @@
+"""A restore for tests that run on an event loop."""
+
+from neumann.env.interfaces import Env
+from neumann.progress import Progress
+from neumann.restore.execute import RestoreReport, execute_plan, query_peers
+from neumann.restore.plan import Plan
+
+
+async def restore(env: Env, plan: Plan, progress: Progress | None = None) -> RestoreReport:
+    """Query the peers of the request, then execute the plan, as the command does."""
+    peers = {} if plan.request.is_restore_test else plan.request.peers
+    replies = await query_peers(env.net, peers, plan.path.cut.history.cluster_id)
+    return execute_plan(env, plan, progress, replies)
