@@ -96,7 +96,7 @@ def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> s
 
 def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt) -> list[str] | None:
     """The field of each of these columns; None if no row has one of them."""
-    missing, found = set(folds), []
+    missing, matches = set(folds), []
     if not missing:
         return []
     for rows in _runs(view, table, check, 1):
@@ -104,32 +104,34 @@ def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt
             for field in fields_of(packed):
                 if fold_of(field) in missing:
                     missing.remove(fold_of(field))
-                    found.append(field)
+                    matches.append(field)
             if not missing:
-                return found
+                return matches
     return None
 
 
 def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
     """The field of every column, in the order of their first rows. Reads the whole table."""
     known: set[str] = set()
-    found: dict[str, dict[str, None]] = {}
+    by_fold: dict[str, dict[str, None]] = {}
     together: set[str] = set()
     for rows in _runs(view, table, check, 4):
         for packed in rows.values:
             fields = fields_of(packed)
-            if known.issuperset(fields) and len(known) == len(found):
+            if known.issuperset(fields) and len(known) == len(by_fold):
                 continue
             known.update(fields)
             folds: set[str] = set()
             for field in fields:
                 if "\0" not in field:  # no statement can name it
-                    found.setdefault(fold_of(field), {})[field] = None
+                    by_fold.setdefault(fold_of(field), {})[field] = None
                     if fold_of(field) in folds:
                         together.add(fold_of(field))
                     folds.add(fold_of(field))
     columns = [
-        field for one, fields in found.items() for field in (fields if one in together else islice(fields, 1))
+        field
+        for one, fields in by_fold.items()
+        for field in (fields if one in together else islice(fields, 1))
     ]
     if len(columns) > COLUMNS_MAX:
         raise BadInput(

@@ -68,14 +68,14 @@ def words_of(sql: str) -> Iterator[tuple[str, int]]:
 def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
     """The same names, with marks where SQL would take one for an earlier one, or for one of the `others`."""
     taken = set(others)
-    found: list[str] = []
+    distinct: list[str] = []
     for name in names:
         one = name
         while fold(one) in taken:
             one += _MARK
         taken.add(fold(one))
-        found.append(one)
-    return found
+        distinct.append(one)
+    return distinct
 
 
 def tables_of(names: Sequence[str]) -> list[str]:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     import apsw
 
 SQL_CHARS_MAX = 1_000_000
-ANSWER_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
+RESULT_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
 """The size of all cells; a result has to fit into one message."""
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
@@ -57,7 +57,7 @@ Params = Sequence[object] | Mapping[str, object]
 
 
 class QueryResult(NamedTuple):
-    """The result to a statement, and the index of the state that it was read from."""
+    """The result of a statement, and the index of the state that it was read from."""
 
     columns: list[str]
     rows: list[tuple[SqlValue, ...]]
@@ -121,9 +121,9 @@ def _run(
                 what = f"the statement produces text that is not UTF-8: {error.object!r:.40}"
                 raise BadInput(what, remedy="select it with CAST(... AS BLOB)") from error
             operators = EQUALITIES if operators is COMPARISONS else {}
-        except spelling.SameName as found:
+        except spelling.SameName as clash:
             is_collected = True
-            marked.update(found.columns)
+            marked.update(clash.columns)
         except engine.Error as error:
             if database.scratch is not None and _is_of_temporary_file(engine, error):
                 may_index = False  # scans need no file, and are fast enough for a small join
@@ -194,35 +194,35 @@ def _check_value(what: str, value: object) -> None:
 
 def _words(sql: str) -> list[str]:
     """Every word of this statement that could be the name of a column, once each."""
-    found: dict[str, str] = {}
+    by_fold: dict[str, str] = {}
     for word in spelling.names_in(sql):
         if fold(word) not in (*FIXED, _STAR):
-            found.setdefault(fold(word), word)
-    return list(found.values())
+            by_fold.setdefault(fold(word), word)
+    return list(by_fold.values())
 
 
 def _tables_spelled(view: View, sql: str, check: Interrupt) -> list[str]:
-    found: list[str] = []
+    tables: list[str] = []
     for word in dict.fromkeys(spelling.names_in(sql)):
         check()
         if view.scan(row_key(word, ""), table_end(word), limit=1):
-            found.append(word)
-    return found
+            tables.append(word)
+    return tables
 
 
 def _in_another_case(view: View, error: str) -> str:
     """The table that SQLite misses, if one has this name in another case; "" if not."""
     if not error.startswith("no such table: "):
         return ""
-    found = [""]
+    tables = [""]
     for letter in fold(error.partition(": ")[2].removeprefix("main.")):
         letters = {letter, letter.upper() if letter.isascii() else letter}
-        longer = [start + one for start in found for one in sorted(letters)]
-        found = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
-    found = [table for table in found if view.scan(row_key(table, ""), table_end(table), limit=1)]
-    if len(found) > 1:
-        raise BadInput(f"the tables {_listed(found)} differ only in case", remedy="write it as it is there")
-    return found[0] if found else ""
+        longer = [start + one for start in tables for one in sorted(letters)]
+        tables = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
+    tables = [table for table in tables if view.scan(row_key(table, ""), table_end(table), limit=1)]
+    if len(tables) > 1:
+        raise BadInput(f"the tables {_listed(tables)} differ only in case", remedy="write it as it is there")
+    return tables[0] if tables else ""
 
 
 def _fields_named(
@@ -246,10 +246,10 @@ def _fields_named(
     for table in database.declared:
         read = database.reads.get(table, set())
         if _STAR not in read:
-            found = find_fields(view, table, {*map(fold, read), *joined} - {*FIXED, ""}, check)
-            if found is None:
+            fields = find_fields(view, table, {*map(fold, read), *joined} - {*FIXED, ""}, check)
+            if fields is None:
                 return {}
-            known[table] = found
+            known[table] = fields
     return known
 
 
@@ -411,8 +411,8 @@ def _execute(
         size += sum(map(_packed_bytes, row))
         if len(rows) > rows_max:
             raise TooLarge(f"the result has more than {rows_max} rows", remedy="LIMIT, or a narrower WHERE")
-        if size > ANSWER_BYTES_MAX:
-            what = f"the result has more than {ANSWER_BYTES_MAX} bytes in {len(rows)} rows"
+        if size > RESULT_BYTES_MAX:
+            what = f"the result has more than {RESULT_BYTES_MAX} bytes in {len(rows)} rows"
             raise TooLarge(what, remedy="LIMIT, or fewer columns")
     if not statements:
         raise BadInput("there is no statement", remedy="one looks like SELECT COUNT(*) FROM cities")

@@ -56,8 +56,8 @@ def shield(sql: str) -> str:
     for at in (at for at, word in enumerate(words) if word == "in"):
         last = at + 1
         if words[last] != "(":  # a table, perhaps with a schema or with arguments
-            last += 2 * (words[last + 1] == ".")
-            last += words[last + 1] == "("
+            last += 2 if words[last + 1] == "." else 0
+            last += 1 if words[last + 1] == "(" else 0
         last = closing.get(last, last)
         is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
         is_collated = collate < last and words[at + 2] in ("select", "values", "with", "(")

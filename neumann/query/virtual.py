@@ -176,8 +176,8 @@ class Cursor:
         self._runs: Iterator[Columns] = iter(())
         self._rows = NO_ROWS
         self._reverse = False
-        self._places: Iterator[int] = iter(())
-        self._place = -1
+        self._positions: Iterator[int] = iter(())
+        self._position = -1
         self._fields: dict[str, Any] | None = None
         self._by_fold: dict[str, Any] | None = None
 
@@ -185,7 +185,7 @@ class Cursor:
         """Begin to read the rows that match the constraints of BestIndexObject. The argument of "in" is a
         set."""
         name, view = self._table.name, self._table.view
-        self._reverse, self._runs, self._places = bool(reverse), iter(()), iter(())
+        self._reverse, self._runs, self._positions = bool(reverse), iter(()), iter(())
         low, high = row_key(name, ""), table_end(name)
         points: set[str] | None = None
         equal: dict[_Constraint, Any] = {}
@@ -230,45 +230,45 @@ class Cursor:
     def Next(self) -> None:
         """Move on by one row."""
         self._fields = self._by_fold = None
-        self._place = next(self._places, -1)
-        if self._place < 0:
+        self._position = next(self._positions, -1)
+        if self._position < 0:
             self._rows = next(self._runs, NO_ROWS)
             self._table.watch(self._rows.values)
-            places = range(len(self._rows.keys))
-            self._places = reversed(places) if self._reverse else iter(places)
-            self._place = next(self._places, -1)
+            positions = range(len(self._rows.keys))
+            self._positions = reversed(positions) if self._reverse else iter(positions)
+            self._position = next(self._positions, -1)
 
     def Eof(self) -> bool:
         """Whether there are no more rows."""
-        return self._place < 0
+        return self._position < 0
 
     def Column(self, number: int) -> SqlValue:
         """A cell of the current row."""
         if number >= _FIRST_FIELD:
             return cell(self._field(number - _FIRST_FIELD))
         if number == _KEY:
-            return split_row_key(self._rows.keys[self._place])[1]
+            return split_row_key(self._rows.keys[self._position])[1]
         if number == _REVISION:
-            return self._rows.revisions[self._place]
-        return time_text(self._rows.times[self._place])
+            return self._rows.revisions[self._position]
+        return time_text(self._rows.times[self._position])
 
     def cells(self, rows: Columns, columns: Sequence[int]) -> Iterator[list[SqlValue]]:
         """These cells of each of the rows."""
         self._rows = rows
-        for place in range(len(rows.keys)):
-            self._place, self._fields, self._by_fold = place, None, None
+        for position in range(len(rows.keys)):
+            self._position, self._fields, self._by_fold = position, None, None
             yield [self.Column(column) for column in columns]
 
     def _field(self, number: int) -> Any:
         """The field as the statement spells it, else as it is known, else one that differs in case."""
         if self._fields is None:
-            self._fields = fields_of(self._rows.values[self._place])
+            self._fields = fields_of(self._rows.values[self._position])
         spelling = self._table.fields[number]
         if self._table.spellings[number]:
-            found = [word for word in self._table.spellings[number] if word in self._fields]
-            if len(found) > 1:
+            present = [word for word in self._table.spellings[number] if word in self._fields]
+            if len(present) > 1:
                 raise SameName(())
-            spelling = found[0] if found else spelling
+            spelling = present[0] if present else spelling
         if spelling in self._fields:
             return self._fields[spelling]
         if not self._table.is_alone[number]:
