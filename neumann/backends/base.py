@@ -7,7 +7,7 @@ all implementations, and tests/backends/test_contract.py checks them:
   partial write.
 - Only a missing object is FileNotFoundError. Any other failure is an OSError or a NeumannError, so an outage
   never looks like an empty repository. A write that failed may have taken effect, and may be repeated.
-- Nothing is cached: every call asks the storage. Any number of threads may share one instance.
+- Nothing is cached: every call goes to the storage. Any number of threads may share one instance.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Upload(Protocol):
 
 
 class Backend(ABC):
-    """See the module. An implementation defines the abstract methods, and overrides others as its
+    """An implementation defines the abstract methods, and overrides others as its
     capabilities require. `at` makes shallow copies, so state that changes must be in shared objects."""
 
     capabilities = Capabilities()
@@ -120,7 +120,7 @@ class Backend(ABC):
 
     @abstractmethod
     def read(self, key: str) -> Stored | None:
-        """A whole object; None if it is missing."""
+        """The complete object; None if it is missing."""
 
     @abstractmethod
     def read_range(self, key: str, offset: int, length: int) -> bytes:

@@ -35,7 +35,7 @@ _WRITE_TRIES = 20
 
 
 class DirectoryBackend(Backend):
-    """See the module. `token` makes temporary names unique; a simulation passes a seeded one. `created` is
+    """`token` makes temporary names unique; a simulation passes a seeded one. `created` is
     called with the path of each new file and directory, and can set its owner."""
 
     capabilities = Capabilities(append=True, hard_links=True, directories=True, parallel_reads=1)
@@ -65,15 +65,15 @@ class DirectoryBackend(Backend):
             raise BadInput(f"{self.location} is a {kind}", remedy="name a directory")
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        path, found = self.path(key), dict[str, Entry]()
+        path, entries = self.path(key), dict[str, Entry]()
         for name in self._names(path):
-            if name > after and len(found) != limit:
+            if name > after and len(entries) != limit:
                 try:
-                    found[name] = as_entry(self._files.stat(f"{path}/{name}"))
+                    entries[name] = as_entry(self._files.stat(f"{path}/{name}"))
                 except FileNotFoundError:  # deleted meanwhile, or a dangling link
                     if self._files.exists(f"{path}/{name}"):
-                        found[name] = Entry(0, "link")
-        return found
+                        entries[name] = Entry(0, "link")
+        return entries
 
     def stat(self, key: str) -> Entry:
         return as_entry(self._files.stat(self.path(key)))
@@ -153,10 +153,10 @@ class DirectoryBackend(Backend):
         if not offset:
             self._files.sync_dir(posixpath.dirname(path))
 
-    def upload(self, key: str) -> _Upload:
+    def upload(self, key: str) -> _FileUpload:
         self._make_parent(key)
         temporary = self._temporary(key)
-        upload = _Upload(self._files, temporary, self.path(key))
+        upload = _FileUpload(self._files, temporary, self.path(key))
         self._created(temporary)
         return upload
 
@@ -252,7 +252,7 @@ class DirectoryBackend(Backend):
         self._leftovers.get(directory, set()).discard(name)
 
 
-class _Upload:
+class _FileUpload:
     """A temporary file that is renamed at the end."""
 
     def __init__(self, files: WritableFiles, temporary: str, path: str) -> None:
@@ -281,7 +281,7 @@ class _Upload:
             self._files.unlink(self._temporary)
 
 
-def as_entry(found: FileStat) -> Entry:
+def as_entry(stat: FileStat) -> Entry:
     """The entry for the result of a stat call."""
-    version = f"{found.inode}-{found.modified_ns}" if found.modified_ns else ""
-    return Entry(found.size_bytes, found.kind, version=version, links=found.links)
+    version = f"{stat.inode}-{stat.modified_ns}" if stat.modified_ns else ""
+    return Entry(stat.size_bytes, stat.kind, version=version, links=stat.links)

@@ -39,7 +39,7 @@ _FIRST_READ_CHUNKS = 4
 
 
 class EncryptedBackend(Backend):
-    """See the module. `storage` is rooted at the repository."""
+    """`storage` is rooted at the repository."""
 
     def __init__(self, storage: Backend, key_file: str) -> None:
         super().__init__(storage.location)
@@ -56,18 +56,18 @@ class EncryptedBackend(Backend):
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
         if self._name(key):
             return self._storage.list(self._stored(key), after=after, limit=limit)
-        found = self._storage.list(names.ENCRYPTED, after=after)
-        return dict([item for item in found.items() if not item[0].startswith("key.")][:limit])
+        entries = self._storage.list(names.ENCRYPTED, after=after)
+        return dict([item for item in entries.items() if not item[0].startswith("key.")][:limit])
 
     def stat(self, key: str) -> Entry:
         return self._storage.stat(self._stored(key) if self._name(key) else "")
 
     def read(self, key: str) -> Stored | None:
-        found = self._storage.read(self._stored(key))
-        if found is None:
+        stored = self._storage.read(self._stored(key))
+        if stored is None:
             return None
-        file = self._reader(key, _Bytes(found.data))
-        return Stored(file.pread(file.size(), 0), found.tag)
+        file = self._reader(key, _Bytes(stored.data))
+        return Stored(file.pread(file.size(), 0), stored.tag)
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         file = self.open(key)
@@ -106,7 +106,9 @@ class EncryptedBackend(Backend):
     def upload(self, key: str) -> Upload:
         assert not self._is_compressed(key), "the log is written in one piece"
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return _Upload(self._storage.upload(self._stored(key)), sealer, lambda file: self._reader(key, file))
+        return _EncryptedUpload(
+            self._storage.upload(self._stored(key)), sealer, lambda file: self._reader(key, file)
+        )
 
     def link(self, source: str, key: str) -> None:
         assert self._identity(source) == self._identity(key)
@@ -205,7 +207,7 @@ class _Sealer:
         return self._header + sealed if self._count == 1 else sealed
 
 
-class _Upload:
+class _EncryptedUpload:
     def __init__(self, upload: Upload, sealer: _Sealer, reader: Callable[[ReadableFile], ReadableFile]):
         self._upload = upload
         self._sealer = sealer

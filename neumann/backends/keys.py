@@ -71,12 +71,12 @@ def read_key_file(path: str) -> list[bytes]:
         shown = _KEY_LINE.sub("neumann-key-...", path)
         raise ConfigError(f"cannot read the encryption key file {shown}: {error.strerror}") from None
     lines = [line.strip() for line in text.splitlines()]
-    found = [_KEY_LINE.fullmatch(line) for line in lines if line and not line.startswith("#")]
-    if not found or not all(found):
+    matches = [_KEY_LINE.fullmatch(line) for line in lines if line and not line.startswith("#")]
+    if not matches or not all(matches):
         raise ConfigError(
             f"{path} is not an encryption key file", remedy="use the file that neumann-admin key-create wrote"
         )
-    return [bytes.fromhex(match[1]) for match in found if match]
+    return [bytes.fromhex(match[1]) for match in matches if match]
 
 
 class Keyring:
@@ -157,10 +157,10 @@ class Keyring:
     def _load(self) -> tuple[bytes, bytes] | None:
         if intact := self._intact():
             return self._unwrap(intact)
-        found = self._storage.list(names.ENCRYPTED)
-        is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in found) or any(
+        entries = self._storage.list(names.ENCRYPTED)
+        is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in entries) or any(
             self._storage.list(f"{names.ENCRYPTED}/{name}", limit=1)
-            for name, entry in found.items()
+            for name, entry in entries.items()
             if entry.kind == "directory"
         )
         if is_used and (intact := self._intact()):  # another writer has just created it
@@ -179,8 +179,8 @@ class Keyring:
 
     def _read(self, name: str) -> bytes:
         """One copy; empty if it is missing or corrupt."""
-        found = self._storage.read(name)
-        data = found.data if found is not None else b""
+        stored = self._storage.read(name)
+        data = stored.data if stored is not None else b""
         if len(data) <= len(_MAGIC) or _with_checksum(data[:-4]) != data:
             return b""
         if not data.startswith(_MAGIC):

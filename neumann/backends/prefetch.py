@@ -3,7 +3,7 @@
 Concurrent reads hide the latency of another host or an object store. The caller gets the
 files in the order that it announced, and an error comes with the file that it belongs to. At most `jobs`
 whole files, and about BYTES_MAX, are in memory or being read at a time. For small work (`each`) the limit is
-_RESULTS_A_JOB results for each job. With one job there is no thread: each file is read when the caller asks.
+_RESULTS_A_JOB results for each job. With one job there is no thread: each file is read on demand.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def read_each(files: Files, location: str, work: Callable[[str], T], names: Iter
 
 
 class Prefetcher:
-    """See the module. Only one thread may call it. After `close` it can be used again."""
+    """Only one thread may call it. After `close` it can be used again."""
 
     def __init__(self, files: Files, jobs: int = 1) -> None:
         assert jobs > 0
@@ -48,13 +48,13 @@ class Prefetcher:
         if self._jobs == 1:
             yield from (work(self._files, path) for path in paths)
             return
-        under_way: deque[Future[T]] = deque()
+        in_flight: deque[Future[T]] = deque()
         for path in paths:
-            under_way.append(self._begin(work, path))
-            if len(under_way) >= self._jobs * _RESULTS_A_JOB:
-                yield under_way.popleft().result()
-        while under_way:
-            yield under_way.popleft().result()
+            in_flight.append(self._begin(work, path))
+            if len(in_flight) >= self._jobs * _RESULTS_A_JOB:
+                yield in_flight.popleft().result()
+        while in_flight:
+            yield in_flight.popleft().result()
 
     def announce(self, wanted: Iterable[tuple[str, int]]) -> None:
         """Name the files to read next, in order, with their rough sizes. This replaces what was announced

@@ -23,7 +23,7 @@ class Ranges(Protocol):
 
 
 class RemoteFile:
-    """See interfaces.ReadableFile. The size is that at the time of opening. Nothing stays open."""
+    """The size is that at the time of opening. Nothing stays open."""
 
     def __init__(self, storage: Ranges, key: str, size: int) -> None:
         self._storage = storage

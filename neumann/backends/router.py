@@ -102,8 +102,8 @@ class Backends:
     def entries(self, path: str, *, after: str = "") -> dict[str, Entry]:
         """A listing with sizes. Until the next one, `open` and `stat` of its files cost no request."""
         backend, key = self._route(path)
-        found = self._listed[backend.path(key)] = backend.list(key, after=after)
-        return dict(found)
+        entries = self._listed[backend.path(key)] = backend.list(key, after=after)
+        return dict(entries)
 
     def is_listed_cold(self, path: str) -> bool:
         """Whether the last listing of its directory showed this file in cold storage."""
@@ -193,6 +193,5 @@ def is_cold(files: Files, path: str) -> bool:
 
 
 def require_warm(files: Files, paths: Iterable[str]) -> None:
-    """See Backends.require_warm."""
     if isinstance(files, Backends):
         files.require_warm(paths)

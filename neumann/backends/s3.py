@@ -101,8 +101,6 @@ def connect(root: str) -> Backend:
 
 
 class S3Backend(Backend):
-    """See the module."""
-
     def __init__(self, location: str) -> None:
         super().__init__(location)
         self._root = parse(location).root
@@ -115,29 +113,29 @@ class S3Backend(Backend):
         self._page("", MaxKeys=1)
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        prefix, found = self._prefix(key), {}
+        prefix, entries = self._prefix(key), {}
         more = {"StartAfter": prefix + after} if after else {}
         options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
         while True:
             page = self._page(key, **options, **more)
             for one in page.get("CommonPrefixes", ()):
-                found[one["Prefix"][len(prefix) : -1]] = DIRECTORY
+                entries[one["Prefix"][len(prefix) : -1]] = DIRECTORY
             for one in page.get("Contents", ()):
                 is_thawed = "RestoreExpiryDate" in one.get("RestoreStatus", {})
                 is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
-                found[one["Key"][len(prefix) :]] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
-            if not page.get("IsTruncated") or (limit is not None and len(found) > limit):
+                entries[one["Key"][len(prefix) :]] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
+            if not page.get("IsTruncated") or (limit is not None and len(entries) > limit):
                 break
             more = {"ContinuationToken": page["NextContinuationToken"]}
-        if directories := {name for name, entry in found.items() if entry is DIRECTORY}:
+        if directories := {name for name, entry in entries.items() if entry is DIRECTORY}:
             # A versioned bucket may still list a prefix whose objects are all deleted.
             below = self._request("list_objects_v2", key, Prefix=prefix)
             if not below.get("IsTruncated") and not below.get("CommonPrefixes"):  # it shows every object
                 directories -= {
                     one["Key"][len(prefix) :].partition("/")[0] for one in below.get("Contents", ())
                 }
-                found = {name: entry for name, entry in found.items() if name not in directories}
-        return {name: found[name] for name in sorted(one for one in found if one > after)[:limit]}
+                entries = {name: entry for name, entry in entries.items() if name not in directories}
+        return {name: entries[name] for name in sorted(one for one in entries if one > after)[:limit]}
 
     def stat(self, key: str) -> Entry:
         if not self._key(key):
@@ -155,7 +153,7 @@ class S3Backend(Backend):
                 if first.startswith(self._prefix(key)) or (first and self._first_key(key, self._prefix(key))):
                     return DIRECTORY
                 raise missing(self.path(key)) from error
-            head = self._ask("head_object", key)
+            head = self._object_request("head_object", key)
         is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
         is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")
         return Entry(head["ContentLength"], "file", is_cold, head.get("ETag", ""))
@@ -200,14 +198,14 @@ class S3Backend(Backend):
         errors = self._client.get()[0]
         options = {"Range": f"bytes={span[0]}-{span[-1]}"} if span else {}
         for tries_left in reversed(range(_TRIES)):
-            found = self._ask("get_object", key, **options)
+            response = self._object_request("get_object", key, **options)
             try:
-                data, size = found["Body"].read(), found.get("ContentRange", "").partition("/")[2]
+                data, size = response["Body"].read(), response.get("ContentRange", "").partition("/")[2]
                 if span and size.isdigit() and len(data) != min(span.stop, int(size)) - span.start:
                     raise errors.IncompleteReadError(actual_bytes=len(data), expected_bytes=len(span))
-                if span and not size and found["ResponseMetadata"]["HTTPStatusCode"] == 200:
+                if span and not size and response["ResponseMetadata"]["HTTPStatusCode"] == 200:
                     data = data[span.start : span.stop]  # HTTP allows a proxy to ignore the range
-                return Stored(data, found.get("ETag", ""))
+                return Stored(data, response.get("ETag", ""))
             except (errors.HTTPClientError, errors.IncompleteReadError) as error:
                 if not tries_left:
                     raise _failed(self.path(key), error) from error
@@ -237,19 +235,19 @@ class S3Backend(Backend):
             except FileExistsError:  # Ceph and DigitalOcean Spaces compare the ETag without its quotes
                 is_done = self._put_if(key, data, IfMatch=old.tag.strip('"'))
             if not is_done:
-                if self._ask("head_object", key).get("ETag") != old.tag:
+                if self._object_request("head_object", key).get("ETag") != old.tag:
                     raise taken(self.path(key))
                 self._put(key, data)
         except FileNotFoundError as error:  # deleted meanwhile, which is a change too
             raise taken(self.path(key)) from error
         self._read_back(key, data)
 
-    def upload(self, key: str) -> _Upload:
-        return _Upload(self, key, PART_BYTES)
+    def upload(self, key: str) -> _MultipartUpload:
+        return _MultipartUpload(self, key, PART_BYTES)
 
     def remove(self, key: str) -> None:
         try:
-            self._ask("delete_object", key)
+            self._object_request("delete_object", key)
         except FileNotFoundError:  # Google Cloud Storage reports it
             return
 
@@ -267,8 +265,8 @@ class S3Backend(Backend):
 
     def abort_uploads(self, begun_before_ns: int) -> None:
         try:
-            found = self._request("list_multipart_uploads", "", Prefix=self._prefix(""))
-            for one in found.get("Uploads", ()):
+            response = self._request("list_multipart_uploads", "", Prefix=self._prefix(""))
+            for one in response.get("Uploads", ()):
                 if one["Initiated"].timestamp() * 1e9 <= begun_before_ns:
                     self._request("abort_multipart_upload", "", Key=one["Key"], UploadId=one["UploadId"])
         except Unavailable as error:
@@ -276,7 +274,7 @@ class S3Backend(Backend):
 
     def _exercise(self, key: str) -> None:
         super()._exercise(key)
-        upload = _Upload(self, key, 1)  # one part, which as the last may have any size
+        upload = _MultipartUpload(self, key, 1)  # one part, which as the last may have any size
         upload.write(b"1")
         upload.commit(lambda file: file.close())
 
@@ -301,14 +299,14 @@ class S3Backend(Backend):
     def _put(self, key: str, data: bytes, **condition: str) -> None:
         """A bucket with Object Lock rejects a put without a checksum."""
         try:
-            self._ask("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
+            self._object_request("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
         except _ForeignReply:
             if (stored := self.read(key)) is None or stored.data != data:
                 raise
 
     def _read_back(self, key: str, data: bytes) -> None:
-        found = self.read(key)
-        if found is None or found.data != data:
+        stored = self.read(key)
+        if stored is None or stored.data != data:
             raise read_back_failed(self.path(key))
 
     # --- requests --------------------------------------------------------------------------------
@@ -319,7 +317,7 @@ class S3Backend(Backend):
     def _prefix(self, key: str) -> str:
         return f"{self._key(key)}/".lstrip("/")
 
-    def _ask(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+    def _object_request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
         """A request for one object. botocore retries neither a 404 nor a 409."""
         for tries_left in reversed(range(_TRIES)):
             try:
@@ -378,7 +376,7 @@ class S3Backend(Backend):
             raise _failed(path, f"the reply to {operation} is not that of S3") from error
 
 
-class _Upload:
+class _MultipartUpload:
     """A multipart upload, or a single put if the object is smaller than one part."""
 
     def __init__(self, backend: S3Backend, key: str, part_bytes: int) -> None:
@@ -398,7 +396,7 @@ class _Upload:
         if self._id:
             if self._held:
                 self._send_part()
-            self._ask("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
+            self._object_request("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
             self._id = ""
         else:
             self._backend.write(self._key, bytes(self._held))
@@ -412,17 +410,17 @@ class _Upload:
 
     def abort(self) -> None:
         if self._id:
-            self._ask("abort_multipart_upload")
+            self._object_request("abort_multipart_upload")
 
     def _send_part(self) -> None:
-        self._id = self._id or self._backend._ask("create_multipart_upload", self._key)["UploadId"]
+        self._id = self._id or self._backend._object_request("create_multipart_upload", self._key)["UploadId"]
         data, number = bytes(self._held[: self._part_bytes]), len(self._parts) + 1
         del self._held[: self._part_bytes]
-        sent = self._ask("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
+        sent = self._object_request("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
         self._parts.append({"PartNumber": number, "ETag": sent["ETag"]})
 
-    def _ask(self, operation: str, **options: object) -> dict[str, Any]:
-        return self._backend._ask(operation, self._key, UploadId=self._id, **options)
+    def _object_request(self, operation: str, **options: object) -> dict[str, Any]:
+        return self._backend._object_request(operation, self._key, UploadId=self._id, **options)
 
 
 def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
@@ -479,7 +477,7 @@ def _connect() -> tuple[Any, Any]:
 
 
 def _may_have_role() -> bool:
-    """Whether this may be an EC2 instance. Elsewhere the metadata service does not answer, and missing
+    """Whether this may be an EC2 instance. Elsewhere the metadata service does not respond, and missing
     credentials would be reported only after a timeout."""
     if "AWS_EC2_METADATA_SERVICE_ENDPOINT" in os.environ:
         return True

@@ -51,11 +51,11 @@ class Sftp:
 
     def read(self, path: str, offset: int, length: int) -> bytes:
         """Up to `length` bytes; fewer only at the end."""
-        found = self.stat(path)
-        if found.kind != "file":  # opening a FIFO would block the server
-            raise no_file(path, found.kind)
+        stat = self.stat(path)
+        if stat.kind != "file":  # opening a FIFO would block the server
+            raise no_file(path, stat.kind)
         (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_READING)])
-        end, data = min(offset + length, found.size_bytes), bytearray()
+        end, data = min(offset + length, stat.size_bytes), bytearray()
         try:
             while offsets := range(offset + len(data), end, _READ_BYTES)[:_WINDOW]:
                 ranges = (struct.pack(">QI", at, min(_READ_BYTES, end - at)) for at in offsets)

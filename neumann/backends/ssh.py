@@ -57,7 +57,7 @@ _LISTINGS = 8
 _HANDSHAKES_MAX = 4
 """By default, sshd begins to drop new connections when 10 are not yet authenticated."""
 _CHUNK_BYTES = 1024 * 1024
-_SAID_BYTES_MAX = 1000
+_STDERR_BYTES_MAX = 1000
 _PRINTED_BYTES_MAX = 16 * 1024
 """A command may be so long on every system, with four characters for each byte."""
 _PRINTED = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range(256))
@@ -83,8 +83,6 @@ def connect(root: str) -> Backend:
 
 
 class SshBackend(DirectoryBackend):
-    """See the module."""
-
     capabilities = DirectoryBackend.capabilities._replace(parallel_reads=16)
 
     def __init__(self, location: str) -> None:
@@ -95,9 +93,9 @@ class SshBackend(DirectoryBackend):
         self._host.close()
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        found = self._host.listing(self.path(key))
-        self._note_leftovers(self.path(key), found)
-        return {name: as_entry(found[name]) for name in sorted(one for one in found if one > after)[:limit]}
+        stats = self._host.listing(self.path(key))
+        self._note_leftovers(self.path(key), stats)
+        return {name: as_entry(stats[name]) for name in sorted(one for one in stats if one > after)[:limit]}
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         return self._host.read_range(self.path(key), offset, length)
@@ -107,7 +105,7 @@ class SshBackend(DirectoryBackend):
 
 
 class _Lost(Exception):
-    """The connection ended. The text is what ssh said."""
+    """The connection ended. The text is what ssh printed."""
 
 
 class _Shell:
@@ -116,13 +114,13 @@ class _Shell:
     def __init__(self, command: Sequence[str], host: str) -> None:
         self.sftp: Sftp | None = None
         self._token = secrets.token_hex(16).encode()
-        self._said: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - `close` ends it
+        self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - `close` ends it
         try:
             self._process = _start(
-                [*command, *_OPTIONS, "--", host, _SHELL], stdout=subprocess.PIPE, stderr=self._said
+                [*command, *_OPTIONS, "--", host, _SHELL], stdout=subprocess.PIPE, stderr=self._stderr
             )
         except NeumannError:
-            self._said.close()
+            self._stderr.close()
             raise
 
     def run(self, script: str) -> tuple[bytes, str, int]:
@@ -131,15 +129,15 @@ class _Shell:
         assert process.stdin is not None and process.stdout is not None
         line = (
             f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {end}=$?"; }} '
-            f"| tail -c {_SAID_BYTES_MAX}); }} 3>&1; "
+            f"| tail -c {_STDERR_BYTES_MAX}); }} 3>&1; "
             f"printf '\\n{end} '; printf '%s' \"$e\" | tr '\\n' ' '; echo\n"
         )
         try:
             process.stdin.write(line.encode())
             process.stdin.flush()
         except OSError as error:
-            raise _Lost(self._last_words()) from error
-        output, trailer = self._answer(process.stdout.fileno())
+            raise _Lost(self._last_error()) from error
+        output, trailer = self._read_response(process.stdout.fileno())
         message, _, status = trailer.partition(f"{end}=")  # a shell that is killed prints no status
         return output, message.strip(), int(status) if status.isdigit() else _NOT_RUN
 
@@ -156,35 +154,35 @@ class _Shell:
             responses.read(1)  # the shell has read its last command, and will not consume a request
             self.sftp = Sftp(requests, responses)
         except (EOFError, BrokenPipeError) as error:
-            raise _Lost(self._last_words()) from error
+            raise _Lost(self._last_error()) from error
 
-    def _answer(self, fd: int) -> tuple[bytes, str]:
+    def _read_response(self, fd: int) -> tuple[bytes, str]:
         mark = b"\n" + self._token + b" "
         data = bytearray()
         while True:
             chunk = os.read(fd, _CHUNK_BYTES)
             if not chunk:
-                raise _Lost(self._last_words())
+                raise _Lost(self._last_error())
             data += chunk
             if data.endswith(b"\n"):
-                at = data.rfind(mark, -len(mark) - 2 * _SAID_BYTES_MAX)
+                at = data.rfind(mark, -len(mark) - 2 * _STDERR_BYTES_MAX)
                 if at >= 0:
-                    said = bytes(data[at + len(mark) :]).decode(errors="replace").strip()
+                    trailer = bytes(data[at + len(mark) :]).decode(errors="replace").strip()
                     del data[at:]
-                    return bytes(data), said
+                    return bytes(data), trailer
 
-    def _last_words(self) -> str:
+    def _last_error(self) -> str:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(timeout=1)
-        self._said.seek(0)
-        lines = self._said.read().decode(errors="replace").strip().splitlines()
+        self._stderr.seek(0)
+        lines = self._stderr.read().decode(errors="replace").strip().splitlines()
         return lines[-1] if lines else "the connection was lost"
 
     def close(self) -> None:
         """End the connection."""
         self._process.kill()
         self._process.wait()
-        for stream in (self._process.stdin, self._process.stdout, self._said):
+        for stream in (self._process.stdin, self._process.stdout, self._stderr):
             if stream is not None:
                 with contextlib.suppress(OSError):
                     stream.close()
@@ -194,7 +192,7 @@ _Pool = list[_Shell]
 
 
 class SshFiles:
-    """See interfaces.WritableFiles; every path begins with `host:`. Calls use a connection pool."""
+    """Files on a host; every path begins with `host:`. Calls use a connection pool."""
 
     def __init__(self, host: str) -> None:
         assert not host.startswith("-")
@@ -217,10 +215,10 @@ class SshFiles:
         if create:
             self._change(f"(set -C; : > {self._quoted(path)})", path)
             return SshFile(self, path, 0)
-        found = self.stat(path)
-        if found.kind != "file":
-            raise no_file(path, found.kind)
-        return SshFile(self, path, found.size_bytes)
+        stat = self.stat(path)
+        if stat.kind != "file":
+            raise no_file(path, stat.kind)
+        return SshFile(self, path, stat.size_bytes)
 
     def exists(self, path: str) -> bool:
         try:
@@ -233,19 +231,19 @@ class SshFiles:
         return self._stat(path, follow=True)
 
     def _stat(self, path: str, *, follow: bool) -> FileStat:
-        def ask(shell: _Shell) -> FileStat:
+        def request(shell: _Shell) -> FileStat:
             if shell.sftp is not None:
                 return shell.sftp.stat(path, follow=follow)
             output = _run(shell, f"ls -lnd{'L' if follow else ''} -- {self._quoted(path)}", path)
             return _parse(output.decode(errors="surrogateescape"), path)[1]
 
-        return self._using(self._readers, ask, _PAUSES_S)
+        return self._using(self._readers, request, _PAUSES_S)
 
     def listing(self, path: str) -> dict[str, FileStat]:
         """The files in a directory, from one command."""
         for _ in range(_LISTINGS):
             try:
-                output = self._ask(f"ls -lnA -- {self._quoted(path + '/')}", path)
+                output = self._query(f"ls -lnA -- {self._quoted(path + '/')}", path)
             except FileNotFoundError:  # of the directory, or of a file that was deleted meanwhile
                 if not self.exists(path):
                     return {}
@@ -263,7 +261,7 @@ class SshFiles:
     def read_link(self, path: str) -> str:
         if self._stat(path, follow=False).kind != "link":
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), path)
-        output = self._ask(f"ls -lnd -- {self._quoted(path)}", path).decode(errors="surrogateescape")
+        output = self._query(f"ls -lnd -- {self._quoted(path)}", path).decode(errors="surrogateescape")
         return output.rstrip("\n").partition(" -> ")[2]
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
@@ -310,11 +308,11 @@ class SshFiles:
         )
         with process:
             try:
-                _, said = process.communicate(data)
+                _, stderr = process.communicate(data)
             except BaseException:
                 process.kill()
                 raise
-        text = said.decode(errors="replace").strip()
+        text = stderr.decode(errors="replace").strip()
         if process.returncode == _SSH_FAILED:
             raise self._unreachable(text)
         return text, process.returncode
@@ -322,7 +320,7 @@ class SshFiles:
     def sync(self, path: str) -> None:
         """fsync of a file or directory on that host."""
         if not self._sync_kind:
-            self._sync_kind = self._ask(_SYNC_KINDS, path).decode().strip()
+            self._sync_kind = self._query(_SYNC_KINDS, path).decode().strip()
             if self._sync_kind not in ("file", "Linux"):
                 _log.warning(
                     "%s can't say when a file is on its disk: a power loss there may lose the newest files",
@@ -361,7 +359,7 @@ class SshFiles:
         assert host == self._host, f"{path} is not on {self._host}"
         return shlex.quote(name or ".")
 
-    def _ask(self, script: str, path: str) -> bytes:
+    def _query(self, script: str, path: str) -> bytes:
         """The output of a command that only reads. It is retried if the connection was lost."""
         return self._using(self._shells, lambda shell: _run(shell, script, path), _PAUSES_S)
 
@@ -401,15 +399,15 @@ class SshFiles:
         pool.append(shell)
         return result
 
-    def _unreachable(self, said: str) -> Unavailable:
+    def _unreachable(self, stderr: str) -> Unavailable:
         return Unavailable(
-            f"{self._host} could not be asked over ssh: {said or 'the connection was lost'}",
+            f"{self._host} could not be asked over ssh: {stderr or 'the connection was lost'}",
             remedy=f"does `ssh {self._host} true` work without a password, as this user?",
         )
 
 
 class SshFile(RemoteFile):
-    """See interfaces.WritableFile. Writes only append."""
+    """Writes only append."""
 
     _storage: SshFiles
 

@@ -35,11 +35,11 @@ def test_the_policy_allows_every_needed_operation_and_deletes_keep_versions(mini
         assert not backend.exists("")
         backend.check_access()
         backend.abort_uploads(2**63)
-        version = backend._ask("put_object", "a", Body=b"backup")["VersionId"]
+        version = backend._object_request("put_object", "a", Body=b"backup")["VersionId"]
         assert backend.exists("")
         backend.remove_all(["a"])
         assert backend.list() == {}
-        assert backend._ask("get_object", "a", VersionId=version)["Body"].read() == b"backup"
+        assert backend._object_request("get_object", "a", VersionId=version)["Body"].read() == b"backup"
 
 
 @pytest.mark.parametrize("permission", ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject"])

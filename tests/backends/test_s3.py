@@ -187,7 +187,7 @@ def test_cold_objects_are_listed_with_a_command_that_thaws_them(front, backends)
     programs.require("aws")
     backend = backends.backend(f"{THERE}/cold")
     for key, storage in (("a", "GLACIER"), ("b", "STANDARD_IA"), ("c", "DEEP_ARCHIVE")):
-        backend._ask("put_object", key, Body=b"data", StorageClass=storage)
+        backend._object_request("put_object", key, Body=b"data", StorageClass=storage)
     paths = [backend.path(name) for name in backends.list(backend.location)]
     with pytest.raises(ColdObject):
         read_file(backends, paths[0])
