@@ -1,8 +1,12 @@
-"""Import and export of rows as JSON Lines or CSV.
+"""Import and export of rows, and offline checks of a data directory.
 
-sources.py    where exported rows come from, and their remaining time to live
-export.py     rows -> lines
-importing.py  records -> batches, with counts and warnings
-reading.py    a file as people save it -> text -> records; csv_reading.py does so for CSV
-records.py    what both readers return, and the spreadsheet escape
+export_rows.py      writes rows as JSON Lines or CSV
+export_sources.py   where exported rows come from, and their remaining time to live
+import_rows.py      writes records in batches, with counts and warnings
+import_reader.py    decodes a file into records; import_csv.py does so for CSV
+import_records.py   what both readers share
+streams.py          the files, pipes and devices that a user names
+inspect.py          decodes one file for display
+verify_directory.py reads every byte of a data directory
+verify_state.py     compares a state with a reference that was kept elsewhere
 """

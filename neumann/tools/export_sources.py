@@ -67,11 +67,9 @@ class ViewSource:
         self._time = SourceTime(time_ns, restores)
 
     def tables(self) -> list[str]:
-        """See Source."""
         return self._view.tables()
 
     def rows(self, table: str, prefix: str) -> Iterator[Row]:
-        """See Source."""
         start = row_key(table, prefix)
         for run in self._view.runs(start, prefix_end(start)):
             for address, packed, revision, time_ns in zip(*run, strict=True):
@@ -79,21 +77,19 @@ class ViewSource:
                 yield Row(*split_row_key(address), values.to_json(packed), revision, time_text(time_ns))
 
     def get(self, table: str, key: str) -> Row | None:
-        """See Source."""
         packed, revision, time_ns = self._view.get(row_key(table, key)) or (None, 0, 0)
         return (
             None if packed is None else Row(table, key, values.to_json(packed), revision, time_text(time_ns))
         )
 
     def index(self) -> None:
-        """See Source."""
+        return None
 
     def time(self) -> SourceTime:
-        """See Source."""
         return self._time
 
 
-class _Record(NamedTuple):
+class _ExpiryRecord(NamedTuple):
     """An expiry record: the row expires `seconds` after `written_ns` if it still has this revision."""
 
     revision: int
@@ -113,10 +109,10 @@ class Expiries:
         self._source = source
         self._index = source.index()
         self._time: SourceTime | None = None
-        self._records: dict[tuple[str, str], _Record] = {}
+        self._records: dict[tuple[str, str], _ExpiryRecord] = {}
         for row in source.rows(EXPIRY_TABLE, ""):
-            if (found := _decode(row)) and found[0].table in tables and found[0].key.startswith(prefix):
-                self._records[found[0].table, found[0].key] = found[1]
+            if (decoded := _decode(row)) and decoded[0].table in tables and decoded[0].key.startswith(prefix):
+                self._records[decoded[0].table, decoded[0].key] = decoded[1]
 
     def join(self, row: Row) -> Row | None:
         """The row with its `expires_in`; None if it was deleted concurrently."""
@@ -133,13 +129,13 @@ class Expiries:
             if current is None or current.revision == row.revision or not rereads:
                 return current
             return self._join_new(current, rereads - 1)  # it was rewritten, perhaps with an expiry
-        found = _decode(stored)
-        if found is None or found[1].revision < row.revision:
+        decoded = _decode(stored)
+        if decoded is None or decoded[1].revision < row.revision:
             return row
         # A newer record means that the row was rewritten again, and that it expires now.
-        return self._with_record(row, found[1]._replace(revision=row.revision))
+        return self._with_record(row, decoded[1]._replace(revision=row.revision))
 
-    def _with_record(self, row: Row, record: _Record | None) -> Row:
+    def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
         if record is None or record.revision != row.revision:
             return row
         self._time = self._time or self._source.time()
@@ -153,8 +149,8 @@ class Expiries:
         return row._replace(expires_in=max(round(record.seconds - age_s, 3), min(record.seconds, _OVERDUE_S)))
 
 
-def _decode(row: Row) -> tuple[command.Expiring, _Record] | None:
-    found = command.read_expiry_record(values.from_json(row.value))
-    if found is None:
+def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
+    record = command.read_expiry_record(values.from_json(row.value))
+    if record is None:
         return None
-    return found, _Record(found.revision or row.revision, found.seconds, parse_time(row.time))
+    return record, _ExpiryRecord(record.revision or row.revision, record.seconds, parse_time(row.time))

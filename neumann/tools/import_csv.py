@@ -1,5 +1,5 @@
 """Reads CSV in two passes. The first decides the type of each column: 01234 makes a column text, and 3,5 is
-an error until the user says whether the comma is a decimal mark. The second yields the records."""
+an error until the user specifies whether the comma is a decimal mark. The second yields the records."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def _next_row(reader: Iterator[list[str]]) -> list[str] | None:
 def _find_header(text: TextIO, reading: Reading) -> _Header:
     """The first row with the key column, and the delimiter that splits it into the most columns. Only titles
     may precede it: otherwise it is a data row with a cell that equals the column's name."""
-    key, found, widest, error = reading.key or "key", list[_Header](), list[str](), ""
+    key, candidates, widest, error = reading.key or "key", list[_Header](), list[str](), ""
     widths: dict[str, dict[int, int]] = {delimiter: {} for delimiter in _DELIMITERS}
     for delimiter in _DELIMITERS:
         for line, cells, invalid in islice(_rows(text, delimiter, False), _TITLE_ROWS_MAX):
@@ -192,14 +192,14 @@ def _find_header(text: TextIO, reading: Reading) -> _Header:
                 name for name in names if name.casefold() == key.casefold()
             ]:
                 has_spaces = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
-                found.append(_Header(delimiter, has_spaces, line, names, same[0], escaped))
+                candidates.append(_Header(delimiter, has_spaces, line, names, same[0], escaped))
                 break
-    if not found:
+    if not candidates:
         remedy = "--key names the column of the keys"
         if widest[:1] == [""]:
             remedy += f"; the first column has no name: --key {_UNNAMED} uses it"
         raise BadInput(f"there is no column {key}: {', '.join(widest) or error:.80}", remedy=remedy)
-    header = min(found, key=lambda one: (one.line, -len(one.names)))
+    header = min(candidates, key=lambda one: (one.line, -len(one.names)))
     if above := _table_row_above(header, widths):
         raise BadInput(
             f"there is no column {key} in line {above}, and line {header.line} looks like data",

@@ -103,22 +103,22 @@ def _json_records(text: TextIO, reading: Reading) -> Iterator[Record]:
 def _json_record(number: int, line: str, reading: Reading) -> Record:
     check_decoded(line)
     try:
-        found = values.parse(line.encode())
+        fields = values.parse(line.encode())
     except BadInput as error:
         raise BadInput(error.message.replace("the body is", "this is")) from error
-    if not isinstance(found, dict):
+    if not isinstance(fields, dict):
         raise BadInput("this is not a JSON object")
     if reading.key:
-        if reading.key not in found:
+        if reading.key not in fields:
             raise BadInput(f"the field {reading.key} is missing")
-        key = found.pop(reading.key)
+        key = fields.pop(reading.key)
         return Record(
-            number, reading.table, name_of(str(key) if type(key) is int else key, reading.key), found
+            number, reading.table, name_of(str(key) if type(key) is int else key, reading.key), fields
         )
-    if not {"key", "value"} <= found.keys() <= _ENVELOPE:
+    if not {"key", "value"} <= fields.keys() <= _ENVELOPE:
         raise BadInput(
-            f"this is not a line of an export: it has {', '.join(found) or 'no fields':.60}",
+            f"this is not a line of an export: it has {', '.join(fields) or 'no fields':.60}",
             remedy="with --table and --key FIELD, all other fields are the value",
         )
-    table = reading.table or name_of(found.get("table"), "table")
-    return Record(number, table, name_of(found["key"], "key"), found["value"], found.get("expires_in"))
+    table = reading.table or name_of(fields.get("table"), "table")
+    return Record(number, table, name_of(fields["key"], "key"), fields["value"], fields.get("expires_in"))

@@ -162,20 +162,20 @@ def _command_line(one: Any) -> Fields:
 
 
 def _table(disk: Disk, path: str, entries: bool) -> Inspection:
-    found = Table(disk, path, None)
-    fields = _fields(found.ref)
-    lines = _rows(found) if entries else _table_blocks(found)
-    return Inspection("table", fields | {"bytes": found.file_bytes}, lines)
+    table = Table(disk, path, None)
+    fields = _fields(table.ref)
+    items = _rows(table) if entries else _table_blocks(table)
+    return Inspection("table", fields | {"bytes": table.file_bytes}, items)
 
 
-def _table_blocks(found: Table) -> Iterator[Fields]:
-    for number, columns in enumerate(found.chunks()):
+def _table_blocks(table: Table) -> Iterator[Fields]:
+    for number, columns in enumerate(table.chunks()):
         table_name, key = command.split_row_key(columns.keys[0])
         yield {"block": number, "rows": len(columns.keys), "table": table_name, "first_key": key}
 
 
-def _rows(found: Table) -> Iterator[Fields]:
-    for columns in found.chunks():
+def _rows(table: Table) -> Iterator[Fields]:
+    for columns in table.chunks():
         for position, address in enumerate(columns.keys):
             value, revision, time_ns = columns.version(position)
             table_name, key = command.split_row_key(address)
@@ -185,37 +185,37 @@ def _rows(found: Table) -> Iterator[Fields]:
 
 
 def _manifest(disk: Disk, path: str, entries: bool) -> Inspection:
-    found = manifest_format.decode(read_file(disk, path), path)
+    manifest = manifest_format.decode(read_file(disk, path), path)
     fields = {
-        "id": found.snapshot_id,
-        "index": found.point.index,
-        "term": found.point.term,
-        "chain": f"{found.point.chain:08x}",
-        "time": time_text(found.time_ns),
-        "digest": manifest_format.layout_digest(found).hex(),
-        "cluster_id": found.history.cluster_id.hex(),
-        "timeline": str(found.history.timeline),
-        "members": [f"{m.node_id}={m.address} {m.role}" for m in found.configuration.members],
-        "sessions": len(found.sessions),
-        "pause": _shown(found.pause),
-        "archiving": _shown(found.archiving),
-        "compaction": _shown(found.compaction),
-        "feature_level": found.feature_level,
-        "block_bytes": found.block_bytes,
+        "id": manifest.snapshot_id,
+        "index": manifest.point.index,
+        "term": manifest.point.term,
+        "chain": f"{manifest.point.chain:08x}",
+        "time": time_text(manifest.time_ns),
+        "digest": manifest_format.layout_digest(manifest).hex(),
+        "cluster_id": manifest.history.cluster_id.hex(),
+        "timeline": str(manifest.history.timeline),
+        "members": [f"{m.node_id}={m.address} {m.role}" for m in manifest.configuration.members],
+        "sessions": len(manifest.sessions),
+        "pause": _shown(manifest.pause),
+        "archiving": _shown(manifest.archiving),
+        "compaction": _shown(manifest.compaction),
+        "feature_level": manifest.feature_level,
+        "block_bytes": manifest.block_bytes,
     }
-    lines = (_fields(ref) for ref in found.tables)
-    return Inspection("manifest", fields, lines)
+    items = (_fields(ref) for ref in manifest.tables)
+    return Inspection("manifest", fields, items)
 
 
 def _history(disk: Disk, path: str, entries: bool) -> Inspection:
-    found = history_format.decode(read_file(disk, path), path)
-    lines = (_fields(one) for one in found.records)
+    history = history_format.decode(read_file(disk, path), path)
+    items = (_fields(one) for one in history.records)
     return Inspection(
-        "history", {"cluster_id": found.cluster_id.hex(), "timeline": str(found.timeline)}, lines
+        "history", {"cluster_id": history.cluster_id.hex(), "timeline": str(history.timeline)}, items
     )
 
 
-class _Record(NamedTuple):
+class _RecordFile(NamedTuple):
     """A small file: one record, or two slots (`decode_slot`) of which the newer counts."""
 
     kind: str
@@ -225,10 +225,10 @@ class _Record(NamedTuple):
     def read(self, disk: Disk, path: str, entries: bool) -> Inspection:
         """The Reader of such a file."""
         data = read_file(disk, path)
-        found = self.decode(data, path)
+        decoded = self.decode(data, path)
         if self.decode_slot is None:
-            return Inspection(self.kind, _fields(found), iter(()))
-        return Inspection(self.kind, _fields(found[1]), self._slots(data, path))
+            return Inspection(self.kind, _fields(decoded), iter(()))
+        return Inspection(self.kind, _fields(decoded[1]), self._slots(data, path))
 
     def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
         assert self.decode_slot is not None
@@ -239,9 +239,9 @@ class _Record(NamedTuple):
                 yield {"slot": slot, "offset": slot * SLOT_BYTES, "damage": error.message}
 
 
-def _fields(found: Any) -> Fields:
+def _fields(record: Any) -> Fields:
     """The fields of a NamedTuple, as JSON shows them."""
-    return {name: _shown(value) for name, value in found._asdict().items()}
+    return {name: _shown(value) for name, value in record._asdict().items()}
 
 
 def _shown(value: Any) -> Any:
@@ -260,12 +260,12 @@ _READERS: dict[bytes, Reader] = {
     table.MAGIC[:6]: _table,
     b"NEUMAN": _manifest,
     b"NEUHST": _history,
-    b"NEUVOT": _Record("vote", node_files.decode_vote, node_files.decode_vote_slot).read,
-    b"NEUMRK": _Record("sync mark", node_files.decode_mark, node_files.decode_mark_slot).read,
-    b"NEUIDT": _Record("identity", node_files.decode_identity).read,
-    b"NEUJRN": _Record("journal of a swap", journal_format.decode).read,
-    b"NEURST": _Record("restored", restored_format.decode).read,
-    b"NEUDIV": _Record("diverged", node_files.decode_diverged).read,
+    b"NEUVOT": _RecordFile("vote", node_files.decode_vote, node_files.decode_vote_slot).read,
+    b"NEUMRK": _RecordFile("sync mark", node_files.decode_mark, node_files.decode_mark_slot).read,
+    b"NEUIDT": _RecordFile("identity", node_files.decode_identity).read,
+    b"NEUJRN": _RecordFile("journal of a swap", journal_format.decode).read,
+    b"NEURST": _RecordFile("restored", restored_format.decode).read,
+    b"NEUDIV": _RecordFile("diverged", node_files.decode_diverged).read,
 }
 _NAMES = {
     names.MANIFEST: b"NEUMAN",

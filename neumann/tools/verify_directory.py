@@ -42,13 +42,13 @@ from neumann.wal.verify import verify_segment
 
 _REMEDY_MEMBER = (
     "run neumann-admin rejoin on this node to fetch an intact copy from the cluster; "
-    "restore a single node with neumann-admin wal-replay"
+    "restore a single node with neumann-admin restore"
 )
 _AFTER_END = "data after the end of a cleanly closed log"
 _REMEDY_SLOTS = "the next start repairs one bad slot; if neither is readable, run neumann-admin rejoin"
 _REMEDY_MISSING = "start the node: it rebuilds or rejoins, or prints the recovery command"
 _REMEDY_RESTORED = "delete it: it only prevents the same restore from running twice"
-_REMEDY_JOURNAL = "rerun the interrupted command: wal-replay, init-cluster or rejoin"
+_REMEDY_JOURNAL = "rerun the interrupted command: restore, init-cluster or rejoin"
 _REMEDY_REWRITTEN = "delete it: the node writes it again"
 _REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a corrupt snapshot"
 _KINDS = ("state", "log", "manifests", "tables", "snapshots")
@@ -229,14 +229,14 @@ def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[L
     """Read the open segment up to the sync mark: (end of the log before it, the mark's point, bytes)."""
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
-    found = scan(data[: mark.offset], Segment(path, header.previous))
-    if found.segment.end_bytes != mark.offset:
-        first = found.segment.last_index + 1
+    scanned = scan(data[: mark.offset], Segment(path, header.previous))
+    if scanned.segment.end_bytes != mark.offset:
+        first = scanned.segment.last_index + 1
         raise Corrupt(
-            f"{path}: {found.why}; entries {first}..{mark.index} were durable",
-            detail={"offset": found.segment.end_bytes, "first_index": first},
+            f"{path}: {scanned.why}; entries {first}..{mark.index} were durable",
+            detail={"offset": scanned.segment.end_bytes, "first_index": first},
         )
-    end = found.segment.point(len(found.headers))
+    end = scanned.segment.point(len(scanned.headers))
     detail: dict[str, object] = {"offset": mark.offset, "first_index": mark.index + 1}
     if end != LogPoint(mark.index, mark.term, mark.chain):
         raise Corrupt(f"{path}: entry {mark.index} does not match the sync mark", detail=detail)
@@ -341,7 +341,7 @@ def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
 def _stat(disk: Disk, path: str) -> tuple[int, int]:
     """(bytes, inode); zeros for a file that was deleted."""
     try:
-        found = disk.stat(path)
+        stat = disk.stat(path)
     except FileNotFoundError:
         return 0, 0
-    return found.size_bytes, found.inode
+    return stat.size_bytes, stat.inode

@@ -23,6 +23,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format import restored as restored_format
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
+from neumann.remedy import admin_command
 from neumann.restore.replay import ContentSummary, read_content
 from neumann.snapshot.publish import list_published, open_published
 from neumann.snapshot.verify import Summary, verify_snapshot
@@ -31,7 +32,7 @@ from neumann.store.manifests import kept_manifests, load_newest
 _TRIES = 10
 _STATE_KEYS = ("content", "restored", "snapshot")
 """Keys of JSON output that may contain the description of a state."""
-_REMEDY = "the --format json of stats, verify-checksums --content, wal-replay, snapshot or cluster-info"
+_REMEDY = "the --format json of stats, verify-checksums --content, restore, snapshot or cluster-info"
 
 
 class Reference(NamedTuple):
@@ -123,7 +124,7 @@ def _check_restored(disk: Disk, paths: Paths, manifest: Manifest, content: Conte
         raise Corrupt(
             f"{paths.store}: holds {content.rows} rows with content digest {content.digest.hex()}, and "
             f"{paths.restored} records {noted.rows} and {noted.digest.hex()}",
-            remedy="restore again: wal-replay --again",
+            remedy=f"run: {admin_command('restore', '--again')}",
         )
     return state._replace(indexes=state.indexes | {noted.reached_index})
 
@@ -158,7 +159,7 @@ def check_directory(disk: Disk, root: str, state: State | None, reference: Refer
         check_content(reference, state, root)
         return
     paths = Paths(root)
-    published = [found.manifest for found in list_published(disk, paths.snapshots) if found.manifest]
+    published = [snapshot.manifest for snapshot in list_published(disk, paths.snapshots) if snapshot.manifest]
     manifests = [*published, *kept_manifests(disk, paths.store)]
     check_layout(reference, {manifest.snapshot_id: layout_digest(manifest) for manifest in manifests}, root)
 
@@ -173,10 +174,10 @@ def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str)
         raise NotFound(
             f"{where} does not hold snapshot {reference.id}, which {reference.where} names; it holds {here}"
         )
-    found = layouts[reference.id]
-    if found != reference.layout:
+    layout = layouts[reference.id]
+    if layout != reference.layout:
         raise Corrupt(
-            f"{where}: snapshot {reference.id} has layout digest {found.hex()}, and {reference.where} "
+            f"{where}: snapshot {reference.id} has layout digest {layout.hex()}, and {reference.where} "
             f"records {reference.layout.hex()}",
             remedy="one of them was modified or is from another cluster: run neumann-admin inspect on both",
         )

@@ -250,7 +250,7 @@ def test_a_restore_is_compared_with_its_report_and_its_source(
     assert admin("verify-checksums", "--data-dir", target).code == 0
     noted = admin("verify-checksums", "--data-dir", target, "--content")
     assert noted.code == 5
-    assert "raft/restored" in noted.out and "wal-replay --again" in noted.out
+    assert "raft/restored" in noted.out and "restore --again" in noted.out
 
 
 # --- a repository -------------------------------------------------------------------------------------
