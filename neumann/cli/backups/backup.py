@@ -1,4 +1,4 @@
-"""backup-create: takes a backup of a running cluster."""
+"""The backup command: takes a backup of a running cluster."""
 
 from __future__ import annotations
 

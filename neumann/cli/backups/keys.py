@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-
 import click
 
 from neumann.backends.keys import create_key_file
@@ -12,6 +10,7 @@ from neumann.cli import settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import open_repository, repo_option
 from neumann.errors import WrongKey
+from neumann.remedy import admin_command
 
 _CREATED = """\
 wrote a new key to {path}
@@ -47,7 +46,7 @@ def key_change(call: Call, new_file: str, repo: str | None) -> None:
         location, new_path = repository.location, settings.absolute(new_file)
         copies = sorted(record["place"] for record in repository.records(COPY).good.values())
         repository.files.change_key(location, call.key_file, new_path)
-    command = ["neumann-admin", "key-change", new_path, "--encryption-key-file", call.key_file, "--repo"]
-    commands = [f"  {shlex.join([*command, copy])}" for copy in copies]
+    command = ["key-change", new_path, "--encryption-key-file", call.key_file, "--repo"]
+    commands = [f"  {admin_command(*command, copy)}" for copy in copies]
     text = "\n".join([f"{location} now opens with {new_file}", _COPIES, *commands])
     call.show({"repository": location, "copies": copies}, lambda: text)

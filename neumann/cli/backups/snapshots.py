@@ -32,20 +32,22 @@ def snapshot(call: Call, no_wait: bool) -> None:
 def snapshot_list(call: Call, directory: str | None) -> None:
     """List the published snapshots of a node, or the copies at another location, newest first."""
     if directory is None:
-        found = call.node.get("/admin/snapshots").body["snapshots"]
+        snapshots = call.node.get("/admin/snapshots").body["snapshots"]
     else:
         with open_backends() as files:
             path = sources.directory(files, local(directory), "--dir")
-            found = [listing.summary(p) for p in list_published(files, path)]
-    call.show({"snapshots": found}, lambda: _list_text(found))
+            snapshots = [listing.summary(p) for p in list_published(files, path)]
+    call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))
 
 
-def _list_text(found: list[dict[str, Any]]) -> str:
-    if not found:
+def _list_text(snapshots: list[dict[str, Any]]) -> str:
+    if not snapshots:
         return "no snapshots"
     columns = ("id", "index", "time", "bytes", "complete")
-    text = output.table(columns, [[line[column] for column in columns] for line in found])
-    corruption = [f"{line['id']}: {line['damage']}" for line in found if line.get("damage")]
+    text = output.table(columns, [[snapshot[column] for column in columns] for snapshot in snapshots])
+    corruption = [
+        f"{snapshot['id']}: {snapshot['damage']}" for snapshot in snapshots if snapshot.get("damage")
+    ]
     return "\n".join([text, *corruption])
 
 
@@ -53,7 +55,7 @@ def _list_text(found: list[dict[str, Any]]) -> str:
 @click.argument("name")
 @click.option("--no-wait", is_flag=True, help="Do not wait for the archive.")
 def restore_point(call: Call, name: str, no_wait: bool) -> None:
-    """Name the current state for wal-replay --until-name, and wait until it is archived."""
+    """Name the current state for restore --until-name, and wait until it is archived."""
     params = {"wait": not no_wait}
     reply = call.node.post("/admin/restore-points", {"name": name}, params=params).body
     call.show(reply, lambda: output.fields(reply))
