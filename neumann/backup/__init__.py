@@ -1,4 +1,4 @@
-"""Backups in a repository: made, verified and expired, without a node's data directory.
+"""Backup repositories: taking, listing, verifying, copying and expiring backups, and restore drills.
 
-`repository.py` states the layout. A node never reads or writes here; `wal-replay` reads all that this writes.
+`repository.py` states the layout. The commands and the leader's jobs (protection/) share this code.
 """

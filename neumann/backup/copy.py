@@ -13,7 +13,6 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from shlex import quote
 from typing import NamedTuple
 
 from neumann.archive.catalog import Catalog
@@ -47,6 +46,7 @@ from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.times import time_text
 from neumann.progress import Progress
+from neumann.remedy import admin_command
 from neumann.snapshot.publish import table_path
 from neumann.store.table_reader import Table
 from neumann.wal.segment_file import End, intact_frames, scan_part
@@ -162,8 +162,8 @@ def _resolved(location: str) -> str:
 def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], parts: dict[str, bytes | None]) -> None:
     """A part or backup that is listed but could not be read was either just removed, or is a link."""
     unread = {f"{names.WAL}/{name}" for name, data in parts.items() if data is None}
-    found = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
-    unread |= {f"{names.SNAPSHOTS}/{name}" for name in found - {backup.id for backup in backups}}
+    listed = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
+    unread |= {f"{names.SNAPSHOTS}/{name}" for name in listed - {backup.id for backup in backups}}
     for path in sorted(unread):
         source.refuse_dangling(path)
 
@@ -188,10 +188,10 @@ def _check_owner(
 def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
     """`latest` skips that timeline at the target, and its files expire. Only an operator knows which of the
     two repositories is right."""
+    undo = admin_command("timeline-retire", "--repo", target.location, "--undo", timeline)
     return WrongHistory(
         f"timeline {timeline} is retired in {target.location}, but not in {source.location}",
-        remedy=f"retire it in both, or run: neumann-admin timeline-retire --repo {quote(target.location)} "
-        f"--undo {timeline}",
+        remedy=f"retire it in both, or run: {undo}",
     )
 
 
@@ -284,7 +284,7 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data
     path = f"{names.WAL}/{name}"
     if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
         return None
-    found = scan_part(data, f"{source.location}/{path}")
+    scanned = scan_part(data, f"{source.location}/{path}")
     data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
     old = target.read(path) or b""
     is_there = old.startswith(data)
@@ -295,13 +295,13 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, data
         )
     if not is_there:
         target.write(path, data)
-    if found.end is End.BROKEN:
-        raise Corrupt(found.corruption)
+    if scanned.end is End.BROKEN:
+        raise Corrupt(scanned.corruption)
     return None if is_there else len(data)
 
 
 def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
-    """Remove the parts from earlier copies that a whole segment has replaced."""
+    """Remove the parts from earlier copies that a sealed segment has replaced."""
     if not any(map(names.parse_segment, copied)):
         return
     listed = _log(target)

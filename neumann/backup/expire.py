@@ -82,11 +82,11 @@ def expire(
     return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
 
 
-def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: int) -> Prepared:
+def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns: int) -> Prepared:
     """Work out what a run would do now."""
-    plan = policy.plan(found.facts, keep)
+    plan = policy.plan(current.contents, keep)
     since_ns = max(0, plan.since_ns)
-    if found.facts.suspended:
+    if current.contents.suspended:
         return Prepared(plan, Expiry(False, (), (), (), plan.held, since_ns))
     due: set[str] = set()
     marked: set[str] = set()
@@ -101,8 +101,8 @@ def prepare(repository: RepositoryFiles, found: Inventory, keep: Keep, now_ns: i
             record.get("corrupt") and any(_is_corrupt(repository, path) for path in record["files"])
         ):
             old.append(name)
-    deletes = _deletes(repository, found, plan, due, now_ns)
-    going = [*plan.going, *_unneeded_tables(repository, found, set(plan.going), now_ns)]
+    deletes = _deletes(repository, current, plan, due, now_ns)
+    going = [*plan.going, *_unneeded_tables(repository, current, set(plan.going), now_ns)]
     deleted = set(deletes)
     new = tuple(path for path in going if path not in deleted and path not in marked)
     waiting = tuple(path for path in going if path not in deleted and path in marked)
@@ -132,9 +132,9 @@ def _handle_ready(
     if expiry.deleted:
         catalog = open_log(repository)
         again = inventory.take(repository, running, catalog)
-        if again.facts.suspended:
-            raise Unavailable(f"nothing was deleted: {again.facts.suspended}", remedy="run expire again")
-        going = _deletes(repository, again, policy.plan(again.facts, keep), set(expiry.deleted), begun_ns)
+        if again.contents.suspended:
+            raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
+        going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
         forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
         files, done = [path for path in going if path not in backups], 0
@@ -169,24 +169,24 @@ def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
 
 
 def _deletes(
-    repository: RepositoryFiles, found: Inventory, plan: Plan, due: set[str], now_ns: int
+    repository: RepositoryFiles, current: Inventory, plan: Plan, due: set[str], now_ns: int
 ) -> list[str]:
     """The `due` paths that can be deleted now. A table file is deleted after the last backup that uses it."""
     going = [path for path in plan.going if path in due]
-    tables = _unneeded_tables(repository, found, set(going), now_ns)
+    tables = _unneeded_tables(repository, current, set(going), now_ns)
     return [*going, *(path for path in tables if path in due)]
 
 
 def _unneeded_tables(
-    repository: RepositoryFiles, found: Inventory, going: set[str], now_ns: int
+    repository: RepositoryFiles, current: Inventory, going: set[str], now_ns: int
 ) -> list[str]:
     """The shared table files that only the backups in `going` use. An unreadable manifest or record might
     name any of them, so then the result is empty."""
     listed = repository.files.list(f"{repository.location}/{names.TABLES}")
-    if not listed or found.facts.suspended:
+    if not listed or current.contents.suspended:
         return []
     needed: set[str] = set()
-    for backup in found.backups:
+    for backup in current.backups:
         if inventory.name_of(repository, backup) in going:
             continue
         if backup.manifest is None and repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):

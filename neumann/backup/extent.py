@@ -82,9 +82,9 @@ def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[Ar
 
 def _extents(listed: Sequence[str], without: Collection[str] = ()) -> _Extents:
     """The names of the first and the last segment of each timeline in a sorted listing."""
-    found: _Extents = {}
+    extents: _Extents = {}
     for name in listed:
         if name not in without and (parsed := names.parse_segment(name)) is not None:
             timeline = str(parsed[0])
-            found[timeline] = [found.get(timeline, [name])[0], name]
-    return found
+            extents[timeline] = [extents.get(timeline, [name])[0], name]
+    return extents

@@ -31,13 +31,13 @@ from neumann.restore.replay import ContentSummary, read_content
 from neumann.snapshot.publish import table_path
 from neumann.store.table_reader import Table
 
-_TABLE_REMEDY = "copy the file again, or take a new backup: neumann-admin backup-create"
+_TABLE_REMEDY = "copy the file again, or take a new backup: neumann-admin backup"
 
 
 class Backups(NamedTuple):
-    """The backups of a repository, newest first, and what is wrong with them or could not be checked."""
+    """The backups of a repository, newest first, their problems, and what could not be checked."""
 
-    found: list[Backup]
+    backups: list[Backup]
     problems: list[NeumannError]
     skipped: list[str]
 
@@ -51,11 +51,11 @@ def check_backups(repository: RepositoryFiles) -> Backups:
                 result.skipped.append(f"the cache {kind}/{name}, which is corrupt and will be rebuilt")
             else:
                 result.problems.append(error)
-    present = {backup.id for backup in result.found}
+    present = {backup.id for backup in result.backups}
     for name in sorted(set(repository.record_names(BACKUP)) - present):  # deletion removes the record first
         result.problems.append(missing_backup(repository, name))
-    harmless = unfinished(repository, result.found)
-    for backup in (one.published for one in result.found if not one.is_complete):
+    harmless = unfinished(repository, result.backups)
+    for backup in (one.published for one in result.backups if not one.is_complete):
         if backup.id in harmless:
             result.skipped.append(
                 f"backup {backup.id}, which is being written or deleted, or was interrupted"
@@ -137,7 +137,7 @@ def _distinct_tables(
 ) -> dict[str, tuple[TableRef, int]]:
     """Path -> (table file, size), each once: backups share them, by hard links or in `tables/`."""
     files = repository.files
-    found: dict[str, tuple[TableRef, int]] = {}
+    tables: dict[str, tuple[TableRef, int]] = {}
     known: set[tuple[str, int, int]] = set()
     for backup in backups:
         for ref in backup.manifest.tables if backup.manifest is not None else ():
@@ -149,26 +149,26 @@ def _distinct_tables(
                 key = (ref.name, stat.size_bytes, shared)
                 if not shared or key not in known:
                     known.add(key)
-                    found[path] = ref, stat.size_bytes
-    return found
+                    tables[path] = ref, stat.size_bytes
+    return tables
 
 
 def read_backup(repository: RepositoryFiles, backup: Backup) -> ContentSummary:
     """Read every row of a backup. Corrupt if a byte has changed, or if the cluster counted other rows."""
     if backup.manifest is None or not backup.is_complete:
         raise Corrupt(f"{backup.published.path}: {backup.published.corruption}")
-    found = read_content(repository.files, backup.published.path, backup.manifest)
+    content = read_content(repository.files, backup.published.path, backup.manifest)
     if backup.rows is not None:
         counted = ContentSummary(backup.rows, backup.content_digest)
-        compare_rows(backup, found, f"{backup.counted_by} counted", counted)
-    return found
+        compare_rows(backup, content, f"{backup.counted_by} counted", counted)
+    return content
 
 
-def compare_rows(backup: Backup, found: ContentSummary, witness: str, expected: ContentSummary) -> None:
+def compare_rows(backup: Backup, content: ContentSummary, witness: str, expected: ContentSummary) -> None:
     """Corrupt if the backup has other rows than an independent `witness`."""
-    if found != expected:
+    if content != expected:
         raise Corrupt(
-            f"backup {backup.id} has {found.rows} rows with the digest {found.digest.hex()[:16]}, and "
+            f"backup {backup.id} has {content.rows} rows with the digest {content.digest.hex()[:16]}, and "
             f"{witness} {expected.rows} with {expected.digest.hex()[:16]}",
             remedy="restore from another backup; verify-checksums on each node tells which one is right",
         )

@@ -1,4 +1,4 @@
-"""Gathers the facts for the retention policy from manifests, records, and the end of each timeline's log.
+"""Collects the input of the retention policy from manifests, records, and the end of each timeline's log.
 
 I/O errors propagate, so a failed listing never looks like a repository without backups.
 """
@@ -16,7 +16,7 @@ from neumann.archive.targets import parse_time
 from neumann.backup.check_records import Check, read_checks, verified
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.losses import read_losses
-from neumann.backup.policy import BackupFact, Facts, SegmentFact, TimelineFact
+from neumann.backup.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
 from neumann.errors import NotFound, WrongHistory
 from neumann.format import names
@@ -26,12 +26,12 @@ FOREVER_NS = 1 << 64
 
 
 class Inventory(NamedTuple):
-    """`backups` and `checks` are in order, the newest first. `facts` name each file by its path in the
+    """`backups` and `checks` are in order, the newest first. `contents` names each file by its path in the
     repository."""
 
     backups: list[Backup]
     checks: list[Check]
-    facts: Facts
+    contents: Contents
     foreign: dict[str, WrongHistory]
     """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
 
@@ -42,7 +42,7 @@ def take(
     catalog: Catalog | None = None,
     backups: list[Backup] | None = None,
 ) -> Inventory:
-    """Gather the facts. `running` is the timeline of the running cluster, or "" if that is unknown.
+    """Take the inventory. `running` is the timeline of the running cluster, or "" if that is unknown.
 
     Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
     """
@@ -55,11 +55,11 @@ def take(
             remedy="give each cluster its own repository",
         )
     checks = read_checks(repository)
-    lines = _lines(catalog, backups)
-    if not lines:
+    by_timeline = _timeline_items(catalog, backups)
+    if not by_timeline:
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
-    known = {str(timeline): timeline for timeline, line in lines.items() if not line.ended}
-    own = known.get(running) or (list(known.values()) or list(lines))[-1]
+    known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
+    own = known.get(running) or (list(known.values()) or list(by_timeline))[-1]
     foreign = {
         backup.id: error
         for backup in backups
@@ -71,11 +71,11 @@ def take(
     return Inventory(
         backups,
         checks,
-        Facts(
-            lines,
+        Contents(
+            by_timeline,
             own,
-            _backup_facts(repository, backups, checks, own, foreign),
-            _segment_facts(catalog.names),
+            _backup_items(repository, backups, checks, own, foreign),
+            _segment_items(catalog.names),
             next((str(error) for error in corrupt), retired),
         ),
         foreign,
@@ -109,24 +109,24 @@ def state_ns(backup: Backup) -> int:
     return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
 
 
-def _lines(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineFact]:
+def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:
     """All timelines, the highest one last."""
-    found = {}
-    for line in timelines.lineages_in(catalog):
-        newest, timeline = line.history.records[-1], line.timeline
+    items = {}
+    for lineage in timelines.lineages_in(catalog):
+        newest, timeline = lineage.history.records[-1], lineage.timeline
         times = [
-            state_ns(b) for b in backups if b.manifest is not None and b.manifest.history == line.history
+            state_ns(b) for b in backups if b.manifest is not None and b.manifest.history == lineage.history
         ]
-        found[timeline] = TimelineFact(
+        items[timeline] = TimelineItem(
             timeline,
             newest.parent,
             newest.fork_index,
             newest.base_index,
-            line.made_ns,
-            line.ended_ns is not None or timeline in catalog.retired,
+            lineage.made_ns,
+            lineage.ended_ns is not None or timeline in catalog.retired,
             max([_last_ns(catalog, timeline), *times]),
         )
-    return found
+    return items
 
 
 def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
@@ -137,23 +137,23 @@ def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
     return 0
 
 
-def _backup_facts(
+def _backup_items(
     repository: RepositoryFiles,
     backups: Sequence[Backup],
     checks: list[Check],
     own: Timeline,
     foreign: Container[str],
-) -> list[BackupFact]:
+) -> list[BackupItem]:
     pins = read_pins(repository)
     good = verified(checks) | dict.fromkeys(read_losses(repository).backups, False)
-    found = []
+    items = []
     for backup in backups:
         manifest, time_ns = backup.manifest, state_ns(backup)
         if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             time_ns = _latest_ns(backup, backups)
         is_usable = backup.is_complete and backup.id not in foreign
-        found.append(
-            BackupFact(
+        items.append(
+            BackupItem(
                 name_of(repository, backup),
                 own if manifest is None else manifest.history.timeline,
                 backup.published.index,
@@ -164,7 +164,7 @@ def _backup_facts(
                 not good.get(backup.id, True),
             )
         )
-    return found
+    return items
 
 
 def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
@@ -185,16 +185,16 @@ def pin_ends(records: Records) -> dict[str, int]:
     return pins | dict.fromkeys(corrupt, FOREVER_NS)
 
 
-def _segment_facts(listed: Sequence[str]) -> list[SegmentFact]:
+def _segment_items(listed: Sequence[str]) -> list[SegmentItem]:
     """The log files according to their names, including corrupt ones. A file has at most the entries up to
     the next sealed segment."""
     wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
-    found = []
+    items = []
     for name in listed:
         parsed = names.parse_segment(name) or names.parse_part(name)
         if parsed is not None:
             timeline, first_index = parsed
             after = bisect_right(wholes, parsed)
             ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
-            found.append(SegmentFact(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=NO_END)))
-    return found
+            items.append(SegmentItem(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=NO_END)))
+    return items

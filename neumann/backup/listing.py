@@ -118,14 +118,14 @@ def list_repository(
     report = report or verify(repository, QUICK)
     seen = report.log
     assert seen is not None
-    found = inventory.take(repository, report.running, seen.catalog, report.backups)
-    prepared = expire.prepare(repository, found, keep, now_ns)
+    current = inventory.take(repository, report.running, seen.catalog, report.backups)
+    prepared = expire.prepare(repository, current, keep, now_ns)
     copies = repository.records(COPY).good.values()
     return Listing(
         repository.location,
-        tuple(_backups(found, prepared.plan)),
+        tuple(_backups(current, prepared.plan)),
         tuple(_timelines(seen)),
-        tuple(found.checks),
+        tuple(current.checks),
         tuple(CopyInfo(one["place"], parse_time(one["time"]), one["backup"], one["wrong"]) for one in copies),
         prepared.expiry,
         tuple(report.problems),
@@ -133,38 +133,38 @@ def list_repository(
     )
 
 
-def _backups(found: Inventory, plan: Plan) -> Iterator[BackupInfo]:
-    last_checks = {check.backup: check for check in reversed(found.checks)}
-    for backup, fact in zip(found.backups, found.facts.backups, strict=True):
-        check, until_ns = last_checks.get(backup.id), fact.pinned_until_ns
-        foreign = error.message if (error := found.foreign.get(backup.id)) else ""
+def _backups(current: Inventory, plan: Plan) -> Iterator[BackupInfo]:
+    last_checks = {check.backup: check for check in reversed(current.checks)}
+    for backup, item in zip(current.backups, current.contents.backups, strict=True):
+        check, until_ns = last_checks.get(backup.id), item.pinned_until_ns
+        foreign = error.message if (error := current.foreign.get(backup.id)) else ""
         failed = (check and check.error) or "a check of the repository found it corrupt"
         yield BackupInfo(
             backup.id,
             backup.name,
-            str(fact.timeline),
-            fact.index,
-            fact.time_ns,
+            str(item.timeline),
+            item.index,
+            item.time_ns,
             backup.published.bytes,
             backup.rows,
             backup.is_complete,
-            backup.published.corruption or foreign or (failed if fact.failed else ""),
-            check.ended_ns if check is not None and fact.verified else None,
+            backup.published.corruption or foreign or (failed if item.failed else ""),
+            check.ended_ns if check is not None and item.verified else None,
             Pin(backup.id, until_ns if until_ns < FOREVER_NS else None) if until_ns else None,
-            plan.stays.get(fact.name, ""),
+            plan.stays.get(item.name, ""),
         )
 
 
 def _timelines(seen: Survey) -> Iterator[TimelineInfo]:
-    for number, line in enumerate(seen.lines):
-        origin = line.history.records[-1]
-        points = restore_points(seen.catalog, seen.catalog.segments(line.timeline))
+    for number, lineage in enumerate(seen.lines):
+        origin = lineage.history.records[-1]
+        points = restore_points(seen.catalog, seen.catalog.segments(lineage.timeline))
         yield TimelineInfo(
-            str(line.timeline),
+            str(lineage.timeline),
             str(origin.parent) if origin.parent else None,
             origin.time_ns,
             timeline_state(seen, number),
-            tuple(seen.recoverable.get(str(line.timeline), ())),
+            tuple(seen.recoverable.get(str(lineage.timeline), ())),
             tuple(RestorePoint(*point[1:]) for point in points),
         )
 

@@ -125,16 +125,16 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
         catalog, bases, 1
     )
     recoverable = {
-        str(line.timeline): windows(catalog, bases, line.history)
-        for line in log.lines
-        if str(line.timeline) in log.recoverable
+        str(lineage.timeline): windows(catalog, bases, lineage.history)
+        for lineage in log.lines
+        if str(lineage.timeline) in log.recoverable
     }
     is_restorable = log.latest is not None and latest_refusal(catalog, bases, log.latest) is None
     return log._replace(recoverable=recoverable), is_restorable
 
 
 def _loss_of(repository: RepositoryFiles, problem: NeumannError) -> Loss | None:
-    """None unless the error's `detail` says what is lost. Such a problem is never excused."""
+    """None unless the error's `detail` names what is lost. Such a problem is never excused."""
     fields: dict[str, Any] = {
         name: problem.detail[name] for name in Loss._fields[1:] if name in problem.detail
     }

@@ -13,6 +13,7 @@ from neumann.backup.inventory import FOREVER_NS, Inventory
 from neumann.backup.repository import PIN, Backup, RepositoryFiles
 from neumann.errors import NotFound, RefusedByState
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 from neumann.restore.path import Snapshot, Window, empty_snapshots, windows
 
 
@@ -68,7 +69,7 @@ def delete(
     if reasons and not force:
         raise RefusedByState(
             f"backup {backup.id} was not deleted: {'; '.join(reasons.values())}",
-            remedy=f"to delete it anyway: neumann-admin backup-delete {backup.id} --force",
+            remedy=f"to delete it anyway: {admin_command('backup-delete', backup.id, '--force')}",
             detail={"reasons": list(reasons)},
         )
     # If this is killed, the mark tells checks that the remains are not corruption.
@@ -80,26 +81,28 @@ def delete(
 
 
 def _refusals(
-    repository: RepositoryFiles, found: Inventory, catalog: Catalog, backup: Backup, now_ns: int
+    repository: RepositoryFiles, current: Inventory, catalog: Catalog, backup: Backup, now_ns: int
 ) -> dict[str, str]:
-    name, facts = inventory.name_of(repository, backup), found.facts
+    name, contents = inventory.name_of(repository, backup), current.contents
     reasons = {}
-    if any(fact.name == name and fact.pinned_until_ns > now_ns for fact in facts.backups):
+    if any(item.name == name and item.pinned_until_ns > now_ns for item in contents.backups):
         reasons["pinned"] = "it is pinned"
-    verified = policy.own_verified(facts) or [fact for fact in facts.backups if fact.verified]
-    if [fact.name for fact in verified] == [name]:
+    verified = policy.own_verified(contents) or [item for item in contents.backups if item.verified]
+    if [item.name for item in verified] == [name]:
         reasons["last_verified"] = "it is the last verified backup"
-    if (window := _lost_window(repository, found, catalog, name)) is not None:
+    if (window := _lost_window(repository, current, catalog, name)) is not None:
         reasons["only_base"] = f"it is the only base of the restorable window {window}"
     return reasons
 
 
-def _lost_window(repository: RepositoryFiles, found: Inventory, catalog: Catalog, name: str) -> Window | None:
+def _lost_window(
+    repository: RepositoryFiles, current: Inventory, catalog: Catalog, name: str
+) -> Window | None:
     """A stretch of log that can be replayed from the backup `name`, and not all of it from the others."""
-    usable = {fact.name for fact in found.facts.backups if fact.complete and not fact.failed}
+    usable = {item.name for item in current.contents.backups if item.complete and not item.failed}
     bases = {
         path: Snapshot(backup.manifest, backup.published.path, "snapshot")
-        for backup in found.backups
+        for backup in current.backups
         if backup.manifest is not None and (path := inventory.name_of(repository, backup)) in usable
     }
     if (own := bases.pop(name, None)) is None:

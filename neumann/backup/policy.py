@@ -1,4 +1,4 @@
-"""The retention policy: decides what a repository keeps, from facts about its contents. PURE.
+"""The retention policy: decides what a repository keeps, from an inventory of its contents. PURE.
 
 With the defaults of [backup]:
 
@@ -28,6 +28,7 @@ from typing import NamedTuple
 from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
+from neumann.remedy import admin_command
 
 DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
@@ -59,7 +60,7 @@ class Keep(NamedTuple):
         )
 
 
-class TimelineFact(NamedTuple):
+class TimelineItem(NamedTuple):
     """A timeline. Its own log begins after `base_index`. It has the parent's entries up to `fork_index`.
 
     `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
@@ -75,7 +76,7 @@ class TimelineFact(NamedTuple):
     last_time_ns: int
 
 
-class BackupFact(NamedTuple):
+class BackupItem(NamedTuple):
     """A backup. `name` is its directory in the repository.
 
     `time_ns` is when the cluster was in this state: for the first backup after a restore, the time of the
@@ -93,7 +94,7 @@ class BackupFact(NamedTuple):
     failed: bool = False
 
 
-class SegmentFact(NamedTuple):
+class SegmentItem(NamedTuple):
     """A file of the log, with the entries first_index .. last_index."""
 
     name: str
@@ -102,22 +103,22 @@ class SegmentFact(NamedTuple):
     last_index: int
 
 
-class Facts(NamedTuple):
+class Contents(NamedTuple):
     """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
     nothing, or ""."""
 
-    lines: Mapping[Timeline, TimelineFact]
+    timelines: Mapping[Timeline, TimelineItem]
     own: Timeline
-    backups: Sequence[BackupFact]
-    segments: Sequence[SegmentFact]
+    backups: Sequence[BackupItem]
+    segments: Sequence[SegmentItem]
     suspended: str = ""
 
 
 class Plan(NamedTuple):
     """Why each backup and each segment stays, by name. `going` has the others, in the order to delete them.
 
-    Every point in time from `since_ns` on can be restored, as far as the repository had it. `held` says why
-    nothing goes.
+    Every point in time from `since_ns` on can be restored, as far as the repository had it. `held` is why
+    nothing is deleted.
     """
 
     stays: dict[str, str]
@@ -126,62 +127,63 @@ class Plan(NamedTuple):
     held: str = ""
 
 
-def plan(facts: Facts, keep: Keep) -> Plan:
+def plan(contents: Contents, keep: Keep) -> Plan:
     """What stays and what goes."""
-    newest_first = sorted(facts.backups, key=_age, reverse=True)
-    verified = own_verified(facts)
+    newest_first = sorted(contents.backups, key=_age, reverse=True)
+    verified = own_verified(contents)
     if not verified:
-        why = f"no backup of timeline {facts.own} is verified: neumann-admin backup-verify"
-        return _nothing_goes(facts, 0, why)
+        why = f"no backup of timeline {contents.own} is verified: neumann-admin backup-verify"
+        return _keep_all(contents, 0, why)
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days
     snapshots_ns, days_ns, weeks_ns = (_days_before(times, days, keep.gap_ns) for days in limits)
     since_ns = min(snapshots_ns, days_ns)
-    if reason := facts.suspended or _rival(facts, since_ns):
-        return _nothing_goes(facts, since_ns, reason)
-    stays = _needed_log(facts, since_ns)
-    for backup in facts.backups:
+    if reason := contents.suspended or _rival(contents, since_ns):
+        return _keep_all(contents, since_ns, reason)
+    stays = _needed_log(contents, since_ns)
+    for backup in contents.backups:
         if backup.pinned_until_ns > newest_ns:
             stays[backup.name] = "pinned"
         elif not backup.time_ns:
             stays[backup.name] = "its age is unknown"
         elif backup.time_ns >= snapshots_ns:
             stays.setdefault(backup.name, f"younger than {keep.snapshot_days} days")
-    for name in _newest_of_each(facts.backups, DAY_NS, days_ns):
+    for name in _newest_of_each(contents.backups, DAY_NS, days_ns):
         stays.setdefault(name, "the newest of its day")
-    for name in _newest_of_each(facts.backups, 7 * DAY_NS, weeks_ns):
+    for name in _newest_of_each(contents.backups, 7 * DAY_NS, weeks_ns):
         stays.setdefault(name, "the newest of its week")
     for backup in verified[: max(1, keep.least)]:
         stays.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
     # The oldest go first: if this ends early, the log that is left has no gap.
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
-    going += [segment.name for segment in sorted(facts.segments, key=_place) if segment.name not in stays]
+    going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]
     return Plan(stays, tuple(going), since_ns)
 
 
-def own_verified(facts: Facts) -> list[BackupFact]:
+def own_verified(contents: Contents) -> list[BackupItem]:
     """The verified backups of the cluster's own history, newest first."""
-    own = _ancestry(facts, facts.own)
-    return sorted((one for one in facts.backups if one.verified and _is_on(one, own)), key=_age, reverse=True)
+    own = _ancestry(contents, contents.own)
+    verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, own))
+    return sorted(verified, key=_age, reverse=True)
 
 
-def _nothing_goes(facts: Facts, since_ns: int, why: str) -> Plan:
-    names = [backup.name for backup in facts.backups] + [segment.name for segment in facts.segments]
+def _keep_all(contents: Contents, since_ns: int, why: str) -> Plan:
+    names = [backup.name for backup in contents.backups] + [segment.name for segment in contents.segments]
     return Plan(dict.fromkeys(names, why), (), since_ns, why)
 
 
-def _rival(facts: Facts, since_ns: int) -> str:
-    """Says which other lineage may be alive, or ""."""
-    made_ns = facts.lines[facts.own].made_ns
-    for line in facts.lines.values():
-        if line.timeline == facts.own or line.ended or line.last_time_ns < since_ns:
+def _rival(contents: Contents, since_ns: int) -> str:
+    """Which other lineage may be alive, or ""."""
+    made_ns = contents.timelines[contents.own].made_ns
+    for other in contents.timelines.values():
+        if other.timeline == contents.own or other.ended or other.last_time_ns < since_ns:
             continue
-        if line.last_time_ns > made_ns:
+        if other.last_time_ns > made_ns:
             return (
-                f"timeline {line.timeline} may be alive: it has not ended, and its log continues after "
-                f"{time_text(made_ns, 0)}, when {facts.own} was created. If it is not needed: neumann-admin "
-                f"timeline-retire {line.timeline}"
+                f"timeline {other.timeline} may be alive: it has not ended, and its log continues after "
+                f"{time_text(made_ns, 0)}, when {contents.own} was created. If it is not needed: "
+                + admin_command("timeline-retire", other.timeline)
             )
     return ""
 
@@ -197,9 +199,9 @@ def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
     return times[-1] - left_ns
 
 
-def _newest_of_each(backups: Iterable[BackupFact], period_ns: int, since_ns: int) -> list[str]:
+def _newest_of_each(backups: Iterable[BackupItem], period_ns: int, since_ns: int) -> list[str]:
     """The newest backup of each period, on each timeline: a verified one, if there is any."""
-    best: dict[tuple[Timeline, int], BackupFact] = {}
+    best: dict[tuple[Timeline, int], BackupItem] = {}
     for backup in backups:
         period = backup.timeline, (backup.time_ns - _MONDAY_NS) // period_ns
         if backup.complete and (period not in best or _worth(best[period]) < _worth(backup)):
@@ -207,59 +209,59 @@ def _newest_of_each(backups: Iterable[BackupFact], period_ns: int, since_ns: int
     return [backup.name for backup in best.values() if backup.time_ns >= since_ns]
 
 
-def _needed_log(facts: Facts, since_ns: int) -> dict[str, str]:
+def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
     """The log from since_ns on, and what a restore to a time in it begins with, on every timeline."""
-    found: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     since = time_text(max(0, since_ns), 0)
-    for line in facts.lines.values():
-        if line.last_time_ns < since_ns and line.timeline != facts.own:
+    for item in contents.timelines.values():
+        if item.last_time_ns < since_ns and item.timeline != contents.own:
             continue
-        reach = _ancestry(facts, line.timeline)
+        reach = _ancestry(contents, item.timeline)
         begins = [
             backup
-            for backup in facts.backups
+            for backup in contents.backups
             if backup.complete
             and _is_on(backup, reach)
             and (
-                backup.timeline != line.timeline
-                or backup.index == line.base_index
+                backup.timeline != item.timeline
+                or backup.index == item.base_index
                 or backup.time_ns <= since_ns
             )
         ]
         first = max(begins, key=_worth, default=None)
         if first is not None:
-            found[first.name] = f"restores to {since} begin with it"
+            reasons[first.name] = f"restores to {since} begin with it"
         after_index = first.index if first is not None and first.verified else 0
-        for segment in facts.segments:
+        for segment in contents.segments:
             if after_index < segment.last_index and segment.first_index <= reach.get(segment.timeline, 0):
-                found[segment.name] = f"log since {since}"
-    return found
+                reasons[segment.name] = f"log since {since}"
+    return reasons
 
 
-def _ancestry(facts: Facts, timeline: Timeline) -> dict[Timeline, int]:
+def _ancestry(contents: Contents, timeline: Timeline) -> dict[Timeline, int]:
     """This timeline and its ancestors, each with the last index that this lineage has of it."""
-    found: dict[Timeline, int] = {}
+    last_indexes: dict[Timeline, int] = {}
     last_index = 1 << 64
-    line: TimelineFact | None = facts.lines[timeline]
-    while line is not None:
-        found[line.timeline] = last_index
-        last_index = line.fork_index
-        line = facts.lines.get(line.parent) if line.parent else None
-    return found
+    item: TimelineItem | None = contents.timelines[timeline]
+    while item is not None:
+        last_indexes[item.timeline] = last_index
+        last_index = item.fork_index
+        item = contents.timelines.get(item.parent) if item.parent else None
+    return last_indexes
 
 
-def _is_on(backup: BackupFact, reach: Mapping[Timeline, int]) -> bool:
+def _is_on(backup: BackupItem, reach: Mapping[Timeline, int]) -> bool:
     return backup.index <= reach.get(backup.timeline, -1)
 
 
-def _age(backup: BackupFact) -> tuple[int, int]:
+def _age(backup: BackupItem) -> tuple[int, int]:
     return backup.time_ns, backup.index
 
 
-def _worth(backup: BackupFact) -> tuple[bool, int]:
-    """On one lineage, the index alone says which is newer."""
+def _worth(backup: BackupItem) -> tuple[bool, int]:
+    """On one lineage, the index alone decides which is newer."""
     return backup.verified, backup.index
 
 
-def _place(segment: SegmentFact) -> tuple[Timeline, int]:
+def _position(segment: SegmentItem) -> tuple[Timeline, int]:
     return segment.timeline, segment.first_index

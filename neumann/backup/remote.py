@@ -20,7 +20,7 @@ _PAUSE_FACTOR, _PAUSE_S_MAX = 4, 1.0
 
 
 class RemoteCluster:
-    """See take.Cluster."""
+    """A take.Cluster that sends admin operations to a node."""
 
     def __init__(self, run: Operation) -> None:
         self._run = run
@@ -41,10 +41,10 @@ class RemoteCluster:
 
     def has_log_point(self, point: LogPoint) -> bool | None:
         try:
-            found: bool | None = self._run("log_point", {"id": "-".join(map(str, point))})["found"]
+            is_in_log: bool | None = self._run("log_point", {"id": "-".join(map(str, point))})["found"]
         except (NotFound, BadInput, Forbidden):  # how earlier releases reject an unknown operation
             return None
-        return found
+        return is_in_log
 
     def flush_archive(self) -> bool:
         if not self._run("status", {})["archive"]["on"]:
@@ -63,7 +63,7 @@ class _SnapshotFiles:
 
 
 class _SnapshotFile:
-    """See interfaces.ReadableFile. Each read is followed by a pause proportional to its duration, so a backup
+    """Each read is followed by a pause proportional to its duration, so a backup
     slows down when the node is busy."""
 
     def __init__(self, run: Operation, file: Mapping[str, object]) -> None:

@@ -22,7 +22,7 @@ snapshot/publish.py), so a repository stays readable wherever it is copied.
 **Deleting.** `remove_backup` removes the record, the manifest and the table files, in this order. A backup in
 progress may want a file in `tables/`, so `expire` first lists such paths in a `condemned` record and waits an
 hour. It then lists all manifests and the `begun` records of the last day again, and deletes what none of them
-names. `backup-create` reads the `condemned` records after its manifest is visible, and copies a table file
+names. `backup` reads the `condemned` records after its manifest is visible, and copies a table file
 that is marked or gone into the backup's own directory. A `begun` record older than a day was left by a killed
 writer. Call `forget_log` before deleting log files.
 
@@ -89,7 +89,7 @@ class Backup(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the manifest is readable and every table is there; else `published.corruption` says why."""
+        """Whether the manifest is readable and every table is there; else `published.corruption` is why."""
         return self.published.complete
 
     @property
@@ -124,7 +124,7 @@ class Marked(NamedTuple):
 
 
 class RepositoryFiles:
-    """See the module. Paths of its methods are relative to `location`. Use one object in one thread."""
+    """Paths of its methods are relative to `location`. Use one object in one thread."""
 
     def __init__(
         self, backends: Backends, location: str, token: bytes, encryption_key_file: str = ""
@@ -185,14 +185,14 @@ class RepositoryFiles:
         Raises NotFound if there is none, and Corrupt if an unreadable record may have that name."""
         if not wanted:  # the name of every unnamed backup, and the value of an unset shell variable
             raise BadInput("the id or name of the backup is empty", remedy="neumann-admin backup-list")
-        found = self.backups() if listed is None else listed
-        for backup in found:
+        backups = self.backups() if listed is None else listed
+        for backup in backups:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and self._may_be_latest(backup)):
                 return backup
         if wanted != "latest" and not names.parse_snapshot(wanted):
             for error in self.records(BACKUP).unreadable.values():
                 raise error
-        known = ", ".join(backup.id for backup in found[:5]) or "none"
+        known = ", ".join(backup.id for backup in backups[:5]) or "none"
         raise NotFound(f"{self.location} has no backup {wanted}", remedy=f"it has: {known}")
 
     def _may_be_latest(self, backup: Backup) -> bool:
@@ -230,15 +230,15 @@ class RepositoryFiles:
             except Corrupt as error:
                 return error
 
-        found, listed = Records({}, {}), self.record_names(kind)
+        records, listed = Records({}, {}), self.record_names(kind)
         for name, body in zip(listed, read_each(self.files, self.location, read, listed), strict=True):
             if isinstance(body, Corrupt):
-                found.corrupt[name] = body
+                records.corrupt[name] = body
             elif body is not None:
-                found.good[name] = body
+                records.good[name] = body
             else:
                 self.refuse_dangling(f"{RECORDS}/{kind}/{name}{_SUFFIX}")
-        return found
+        return records
 
     def read_records(self, kind: str) -> dict[str, dict[str, Any]]:
         """All records of a kind, by name. Raises Corrupt if one is corrupt."""
@@ -306,9 +306,9 @@ class RepositoryFiles:
     # --- small files -----------------------------------------------------------------------------
 
     def read(self, path: str) -> bytes | None:
-        """A whole file; None if it is missing."""
-        found = self.backend.read(path)
-        return None if found is None else found.data
+        """The complete file; None if it is missing."""
+        stored = self.backend.read(path)
+        return None if stored is None else stored.data
 
     def write(self, path: str, data: bytes) -> None:
         """Write or replace a file, atomically and durably."""
@@ -336,9 +336,9 @@ def _joined(published: Published, record: Mapping[str, Any]) -> Backup:
 
 
 def _encode(label: str, body: Mapping[str, Any]) -> bytes:
-    whole = {"record": label, **body}
-    checksum = crc32c(json.dumps(whole, ensure_ascii=False).encode())
-    return json.dumps({**whole, "crc32c": checksum}, ensure_ascii=False, indent=1).encode() + b"\n"
+    labeled = {"record": label, **body}
+    checksum = crc32c(json.dumps(labeled, ensure_ascii=False).encode())
+    return json.dumps({**labeled, "crc32c": checksum}, ensure_ascii=False, indent=1).encode() + b"\n"
 
 
 def _decode(label: str, data: bytes, where: str) -> dict[str, Any]:

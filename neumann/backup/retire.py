@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
-from shlex import quote
+from functools import partial
 
 from neumann.archive import timelines
 from neumann.archive.catalog import Catalog
@@ -21,6 +21,7 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 
 
 def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
@@ -54,12 +55,12 @@ def latest_conflict(
     With a single timeline, this lists the backups and reads one manifest.
     """
     listed = list(repository.files.list(f"{repository.location}/{names.WAL}") if listed is None else listed)
-    command = f"neumann-admin timeline-retire --repo {quote(repository.location)}"
+    command = partial(admin_command, "timeline-retire", "--repo", repository.location)
     retired = set(filter(None, map(names.parse_retired, listed)))
     if timeline in retired:
         return WrongHistory(
             f"timeline {timeline} is retired in {repository.location}",
-            remedy=f"give this cluster its own repository, or undo that: {command} --undo {timeline}",
+            remedy=f"give this cluster its own repository, or undo that: {command('--undo', timeline)}",
         )
     highest = _highest_history(repository)
     known = {*filter(None, map(names.parse_history, listed)), *(one.timeline for one in highest)}
@@ -74,7 +75,7 @@ def latest_conflict(
     return WrongHistory(
         f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
         f"cluster has written timeline {' and '.join(others)} there",
-        remedy=f"stop that cluster or give it its own repository, then run: {command} {' '.join(others)}",
+        remedy=f"stop that cluster or give it its own repository, then run: {command(*others)}",
     )
 
 

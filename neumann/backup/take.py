@@ -1,6 +1,6 @@
 """Takes a backup of a running cluster: snapshot, copy, record, and wait for the log archive.
 
-The cluster is reached through `Cluster`, so the same steps serve `backup-create` over HTTP, `db.backup` over
+The cluster is reached through `Cluster`, so the same steps serve the command over HTTP, `db.backup` over
 RPC or in process, and automatic protection. `create.py` does the copy.
 """
 

@@ -199,20 +199,20 @@ def _find(
     """The paths of the table files that can be reused. Each is opened, and one that is truncated, foreign,
     unreadable or in cold storage is uploaded again."""
     wanted = {names.table_name(ref.digest): ref for ref in refs}
-    found: dict[TableRef, str] = {}
+    paths: dict[TableRef, str] = {}
     for directory in _directories(repository):
         for name in repository.files.list(f"{repository.location}/{directory}"):
             ref, path = wanted.get(name), f"{directory}/{name}"
-            if ref is None or ref in found or path in marked:
+            if ref is None or ref in paths or path in marked:
                 continue
             check = intact is not None and path not in intact
             if _is_table(repository.files, f"{repository.location}/{path}", ref, check=check):
-                found[ref] = path
+                paths[ref] = path
                 if intact is not None:
                     intact.add(path)
-        if len(found) == len(wanted):
+        if len(paths) == len(wanted):
             break
-    return found
+    return paths
 
 
 def _directories(repository: RepositoryFiles) -> list[str]:

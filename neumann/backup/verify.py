@@ -232,7 +232,8 @@ def _check_log(
     if log.catalog.is_empty and not report.backups and report.ok and not scope.may_be_empty:
         where = source.wal_directory or source.snapshot_directory
         where = where or (repository.location if repository is not None else names.WAL)
-        raise NotFound(f"{where} holds no log{' and no backup' * scope.backups}", remedy="is it mounted?")
+        missing = "no log and no backup" if scope.backups else "no log"
+        raise NotFound(f"{where} holds {missing}", remedy="is it mounted?")
     problems = list(log.check.problems)
     if repository is not None or source.snapshot_directory:
         problems += log.unreachable
@@ -363,8 +364,8 @@ def _record(repository: RepositoryFiles, scope: Scope, report: Verification, now
         )
         write_check(repository, check)
     is_complete = bool(scope.tables) and scope.log == "bytes" and not scope.since_ns
-    found = [*report.known_losses, *filter(losses.is_loss, report.problems)]
-    losses.record_losses(repository, found, report.lost_backups, replace=is_complete)
+    all_losses = [*report.known_losses, *filter(losses.is_loss, report.problems)]
+    losses.record_losses(repository, all_losses, report.lost_backups, replace=is_complete)
     _mark_corrupt_tables(repository, report.problems, now_ns)
 
 

@@ -108,7 +108,7 @@ def test_no_shared_table_file_is_deleted_while_a_manifest_is_unreadable(months):
 
 
 def test_a_segment_ends_just_before_the_next_one(months):
-    segments = inventory.take(months.repository()).facts.segments
+    segments = inventory.take(months.repository()).contents.segments
     assert [one.last_index + 1 for one in segments[:-1]] == [one.first_index for one in segments[1:]]
 
 

@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 from neumann.backup.policy import (
     DAY_NS,
     GAP_MAX_NS,
-    BackupFact,
-    Facts,
+    BackupItem,
+    Contents,
     Keep,
     Plan,
-    SegmentFact,
-    TimelineFact,
+    SegmentItem,
+    TimelineItem,
     plan,
 )
 from neumann.format.ids import Timeline
@@ -45,11 +45,11 @@ class World:
     jumps: int = 0
     index: int = 0
     own: Timeline = FIRST
-    lines: dict[Timeline, TimelineFact] = field(
-        default_factory=lambda: {FIRST: TimelineFact(FIRST, None, 0, 0, 0, False, 0)}
+    timelines: dict[Timeline, TimelineItem] = field(
+        default_factory=lambda: {FIRST: TimelineItem(FIRST, None, 0, 0, 0, False, 0)}
     )
-    backups: dict[str, BackupFact] = field(default_factory=dict)
-    segments: dict[str, SegmentFact] = field(default_factory=dict)
+    backups: dict[str, BackupItem] = field(default_factory=dict)
+    segments: dict[str, SegmentItem] = field(default_factory=dict)
     true_ns: dict[str, int] = field(default_factory=dict)
     left: set[str] = field(default_factory=set)
 
@@ -62,20 +62,20 @@ class World:
         self.log_ns = max(self.log_ns + 1, self.now_ns + self.clock_ahead_ns)
         first, self.index = self.index + 1, self.index + ENTRIES
         name = f"wal/{timeline}-{first}"
-        self.segments[name] = SegmentFact(name, timeline, first, self.index)
-        self.lines[timeline] = self.lines[timeline]._replace(last_time_ns=self.log_ns)
+        self.segments[name] = SegmentItem(name, timeline, first, self.index)
+        self.timelines[timeline] = self.timelines[timeline]._replace(last_time_ns=self.log_ns)
         self._add(name)
 
     def back_up(self, *, verified: bool = True, complete: bool = True, until_ns: int = 0) -> None:
         """A backup of this moment."""
         name = f"snapshots/{self.index}"
         is_good = verified and complete
-        self.backups[name] = BackupFact(name, self.own, self.index, self.log_ns, complete, is_good, until_ns)
+        self.backups[name] = BackupItem(name, self.own, self.index, self.log_ns, complete, is_good, until_ns)
         self._add(name)
 
     def restore(self, days: int) -> None:
         """Go back to the end of a segment that is so old, on a new timeline. Its first state is a backup."""
-        reach, reachable = ancestry(self.lines, self.own), self.reachable(self.left)
+        reach, reachable = ancestry(self.timelines, self.own), self.reachable(self.left)
         found = [
             segment
             for name, segment in self.segments.items()
@@ -86,23 +86,23 @@ class World:
         if not found:
             return
         cut = max(found, key=lambda segment: segment.last_index)
-        self.own = Timeline(self.own.counter + 1, len(self.lines))
+        self.own = Timeline(self.own.counter + 1, len(self.timelines))
         self.index += JUMP
         self.log_ns = max(self.log_ns, self.now_ns + self.clock_ahead_ns) + 1
-        self.lines[self.own] = TimelineFact(
+        self.timelines[self.own] = TimelineItem(
             self.own, cut.timeline, cut.last_index, self.index, self.log_ns, False, self.log_ns
         )
         self.back_up(verified=False)
 
     def expire(self, part: float = 1.0) -> Plan:
         """Delete what goes, or only the first part of it."""
-        facts = Facts(
-            self.lines,
+        contents = Contents(
+            self.timelines,
             self.own,
             [self.backups[name] for name in self.left & self.backups.keys()],
             [self.segments[name] for name in self.left & self.segments.keys()],
         )
-        found = plan(facts, KEEP)
+        found = plan(contents, KEEP)
         assert found.stays.keys() | set(found.going) == self.left
         assert not found.stays.keys() & set(found.going)
         self.left -= set(found.going[: round(part * len(found.going))])
@@ -117,7 +117,7 @@ class World:
     def reachable(self, there: Collection[str]) -> set[int]:
         """The ends of segments to which these files lead, from a verified backup or from the first entry."""
         found = {0}
-        bases = {line.base_index: line.fork_index for line in self.lines.values() if line.parent}
+        bases = {item.base_index: item.fork_index for item in self.timelines.values() if item.parent}
         for segment in self.segments.values():
             before, end = segment.first_index - 1, segment.last_index
             before = bases[before] if before in bases and not self._is_good(before, there) else before
@@ -160,16 +160,16 @@ class World:
         assert len(unpinned) <= 8 + 24 + 49
 
 
-def period_of(backup: BackupFact, days: int) -> tuple[Timeline, int]:
+def period_of(backup: BackupItem, days: int) -> tuple[Timeline, int]:
     """The day of the backup, or the week, which begins on Monday."""
     return backup.timeline, (backup.time_ns // DAY_NS + 3) // days
 
 
-def ancestry(lines: dict[Timeline, TimelineFact], timeline: Timeline) -> dict[Timeline, int]:
+def ancestry(timelines: dict[Timeline, TimelineItem], timeline: Timeline) -> dict[Timeline, int]:
     """The timeline and its ancestors, each with the last index that counts."""
     found, index = {timeline: 1 << 64}, 0
-    while (parent := lines[timeline].parent) is not None:
-        index, timeline = lines[timeline].fork_index, parent
+    while (parent := timelines[timeline].parent) is not None:
+        index, timeline = timelines[timeline].fork_index, parent
         found[timeline] = index
     return found
 
@@ -242,7 +242,7 @@ def test_nothing_goes_while_another_line_may_be_alive():
         found = world.expire()
         assert not found.going and str(old) in found.held
     ended = copy.deepcopy(world)
-    ended.lines[old] = ended.lines[old]._replace(ended=True)
+    ended.timelines[old] = ended.timelines[old]._replace(ended=True)
     assert ended.expire().going
     live(world, "days", 2)
     assert not world.expire().held
@@ -260,6 +260,6 @@ def test_a_backup_of_unknown_age_stays():
     """A later release wrote its manifest, or it is damaged: only a person can say that nobody needs it."""
     world = World()
     live(world, "days", 100)
-    world.backups["snapshots/odd"] = BackupFact("snapshots/odd", world.own, 5, 0, False, False)
+    world.backups["snapshots/odd"] = BackupItem("snapshots/odd", world.own, 5, 0, False, False)
     world.left.add("snapshots/odd")
     assert "unknown" in world.expire().stays["snapshots/odd"]

@@ -130,7 +130,9 @@ def test_what_a_restore_has_left_stays_as_long_as_its_age_promises(tmp_path: Pat
         run_expire(months, T0 + 26 * DAY + hours * HOUR)
     assert problems_in(months.repository()) == []
     timeline = str(old.manifest.history.timeline)
-    left = [one for one in inventory.take(months.repository()).facts.backups if str(one.timeline) == timeline]
+    left = [
+        one for one in inventory.take(months.repository()).contents.backups if str(one.timeline) == timeline
+    ]
     assert len(left) == 2
     assert not [
         name for name in files_in(months.path) if name.endswith(".wal") and f"-{timeline[2:]}-" in name

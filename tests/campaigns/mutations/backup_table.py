@@ -66,7 +66,7 @@ BUGS = (
     Bug(
         "expiry deletes by its first plan, without looking again",
         EXPIRE,
-        "_deletes(repository, again, policy.plan(again.facts, keep),",
+        "_deletes(repository, again, policy.plan(again.contents, keep),",
         "_deletes(repository, again, prepared.plan,",
         EDGES + "test_a_pin_during_the_deleting_run_keeps_the_backup",
     ),
@@ -94,8 +94,8 @@ BUGS = (
     Bug(
         "a new backup reuses a table file that is marked as corrupt",
         "backup/upload.py",
-        "ref in found or path in marked:",
-        "ref in found:",
+        "ref in paths or path in marked:",
+        "ref in paths:",
         "backup/test_upload.py::test_a_table_that_was_found_damaged_is_brought_again",
     ),
     Bug(
@@ -113,7 +113,7 @@ BUGS = (
         EDGES + "test_a_copy_replaces_a_truncated_segment",
     ),
     Bug(
-        "a copy removes a partial segment that no whole one covers",
+        "a copy removes a partial segment that no sealed one covers",
         COPY,
         "if part[1] <= ends[path]:",
         "if part[1] <= ends[path] + 1:",
@@ -129,8 +129,8 @@ BUGS = (
     Bug(
         "verification does not compare the digest that the cluster computed",
         "backup/integrity.py",
-        "if found != expected:",
-        "if found.rows != expected.rows:",
+        "if content != expected:",
+        "if content.rows != expected.rows:",
         EDGES + "test_a_backup_with_the_right_row_count_and_another_digest_is_corrupt",
     ),
     Bug(
