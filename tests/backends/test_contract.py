@@ -28,11 +28,11 @@ def test_objects_are_read_whole_and_in_ranges(backend, connected):
 def test_a_listing_is_sorted_and_has_sizes(backend):
     for key in ("tables/c", "tables/a", "tables/b", "tables/d/below", "other"):
         backend.write(key, key.encode())
-    found = backend.list("tables")
-    assert list(found) == ["a", "b", "c", "d"] == list(backend.at("tables").list())
-    assert (found["a"].kind, found["a"].is_cold) == ("file", False)
-    assert found["a"].size == 8 if backend.capabilities.exact_sizes else found["a"].size > 8
-    assert found["d"].kind == "directory"
+    entries = backend.list("tables")
+    assert list(entries) == ["a", "b", "c", "d"] == list(backend.at("tables").list())
+    assert (entries["a"].kind, entries["a"].is_cold) == ("file", False)
+    assert entries["a"].size == 8 if backend.capabilities.exact_sizes else entries["a"].size > 8
+    assert entries["d"].kind == "directory"
     assert list(backend.list("tables", after="a")) == ["b", "c", "d"]
     assert list(backend.list("tables", after="a", limit=1)) == ["b"]
     assert backend.list("tables", after="d") == {}
@@ -42,9 +42,9 @@ def test_a_missing_object_is_not_an_error_of_another_kind(backend):
     backend.write("wal/file", b"1")
     for key in ("wal/nothing", "nothing/below", "wal/fil"):
         assert backend.read(key) is None and not backend.exists(key) and backend.list(key) == {}
-        for ask in (backend.stat, backend.open, lambda key: backend.read_range(key, 0, 1)):
+        for request in (backend.stat, backend.open, lambda key: backend.read_range(key, 0, 1)):
             with pytest.raises(FileNotFoundError):
-                ask(key)
+                request(key)
         backend.remove(key)
     backend.probe()
 
@@ -132,7 +132,9 @@ def test_sixteen_threads_share_one_backend(backend):
     objects = {f"wal/{number}": random.Random(number).randbytes(40_000) for number in range(4)}
     with ThreadPoolExecutor(16) as threads:
         list(threads.map(backend.create, objects, objects.values()))
-        assert [found.data for found in threads.map(backend.read, [*objects] * 8)] == [*objects.values()] * 8
+        assert [stored.data for stored in threads.map(backend.read, [*objects] * 8)] == [
+            *objects.values()
+        ] * 8
 
 
 def test_the_access_check_leaves_nothing(backend):

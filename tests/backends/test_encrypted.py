@@ -110,8 +110,8 @@ def test_a_missing_or_wrong_key_changes_nothing(storage, key_file, other_key, tm
     before = dict(storage.objects)
     (tmp_path / "text").write_text("a passphrase\n")
     secret = Path(key_file).read_text().strip()
-    wrong = {"": WrongKey, other_key: WrongKey, str(tmp_path / "text"): ConfigError, secret: ConfigError}
-    for given, error in wrong.items():
+    errors = {"": WrongKey, other_key: WrongKey, str(tmp_path / "text"): ConfigError, secret: ConfigError}
+    for given, error in errors.items():
         with pytest.raises(error) as refused:
             opened(storage, given)
         assert secret not in str(refused.value) and "\n" not in str(refused.value)

@@ -50,7 +50,7 @@ def wanted(tmp_path: Path) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("jobs", [1, 2, 4])
-def test_each_file_comes_when_it_is_asked_for(wanted: list[tuple[str, int]], jobs: int) -> None:
+def test_each_file_comes_when_it_is_requested(wanted: list[tuple[str, int]], jobs: int) -> None:
     disk = SlowDisk()
     fetching = Prefetcher(disk, jobs)
     fetching.announce(wanted)

@@ -48,7 +48,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             front.puts.append(sent)
         code = "NotImplemented" if front.refuses & sent.keys() else front.rule(self.command, self.path, sent)
         if code:
-            self._answer(STATUS[code], {}, f"<Error><Code>{code}</Code></Error>".encode())
+            self._respond(STATUS[code], {}, f"<Error><Code>{code}</Code></Error>".encode())
             return
         connection = http.client.HTTPConnection("127.0.0.1", front.store_port)
         connection.request(self.command, self.path, body, sent)
@@ -57,11 +57,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         dropped = ("transfer-encoding", "connection", "date", "server")
         headers = {name: value for name, value in response.getheaders() if name.lower() not in dropped}
         connection.close()
-        self._answer(response.status, headers, data)
+        self._respond(response.status, headers, data)
 
     do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = _pass_on
 
-    def _answer(self, status: int, headers: dict[str, str], data: bytes) -> None:
+    def _respond(self, status: int, headers: dict[str, str], data: bytes) -> None:
         self.send_response(status)
         for name, value in ({"Content-Length": str(len(data))} | headers).items():
             self.send_header(name, value)
@@ -98,7 +98,7 @@ def test_each_put_has_a_checksum(front: Front) -> None:
 
 
 def test_a_store_without_conditional_puts(front: Front, caplog: pytest.LogCaptureFixture) -> None:
-    """It answers 501. The object is looked at before the put, and that is said once."""
+    """It responds with 501. The object is looked at before the put, and that is logged once."""
     front.refuses = {"if-none-match", "if-match"}
     files, path = S3Backend(THERE), "plain"
     with caplog.at_level(logging.WARNING):
@@ -169,9 +169,9 @@ def test_only_old_uploads_are_aborted(front, monkeypatch):
 
 def test_a_denied_listing_is_not_an_empty_directory(front):
     front.rule = lambda method, path, _: "AccessDenied"
-    for ask in (S3Backend(THERE).list, S3Backend(THERE).exists, S3Backend(THERE).read):
+    for request in (S3Backend(THERE).list, S3Backend(THERE).exists, S3Backend(THERE).read):
         with pytest.raises(AccessDenied):
-            ask("wal")
+            request("wal")
 
 
 def test_an_object_that_may_not_be_read_is_not_missing(front):
@@ -223,7 +223,7 @@ def test_the_files_of_the_aws_command(front: Front, tmp_path: Path, monkeypatch:
     assert "/eu-west-1/s3/" in front.puts[1]["authorization"]
 
 
-SETTINGS_THAT_ARE_WRONG: list[tuple[dict[str, str], str]] = [
+INVALID_SETTINGS: list[tuple[dict[str, str], str]] = [
     ({"AWS_ACCESS_KEY_ID": ""}, "no credentials for S3"),
     ({"AWS_SECRET_ACCESS_KEY": ""}, "missing: AWS_SECRET_ACCESS_KEY"),
     ({"AWS_PROFILE": "nothing"}, "profile .nothing. could not be found"),
@@ -231,13 +231,13 @@ SETTINGS_THAT_ARE_WRONG: list[tuple[dict[str, str], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("environ", "said"), SETTINGS_THAT_ARE_WRONG)
-def test_settings_that_are_wrong_are_named_before_anything_is_asked(
-    front: Front, environ: dict[str, str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("environ", "message"), INVALID_SETTINGS)
+def test_invalid_settings_are_named_before_any_request(
+    front: Front, environ: dict[str, str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(objects, "_may_have_role", lambda: False)
     monkeypatch.setenv("HOME", str(tmp_path))
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         S3Backend(THERE).probe()

@@ -1,4 +1,4 @@
-"""A repository in each kind of place: a directory, a host over ssh, an object store."""
+"""A repository on each backend: a directory, a host over ssh, an object store."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support import remotes
 
 
 @pytest.fixture(params=["directory", pytest.param("host", marks=pytest.mark.slow), "store"])
-def place(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of an empty place of each kind."""
+def location(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The name of an empty repository on each backend."""
     if request.param == "store":
         for name, value in request.getfixturevalue("bucket").environ.items():
             monkeypatch.setenv(name, value)
@@ -32,11 +32,11 @@ def place(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.fixture
-def repository(place: str) -> Iterator[RepositoryFiles]:
+def repository(location: str) -> Iterator[RepositoryFiles]:
     """The repository there."""
-    places = Backends(RealDisk())
-    yield RepositoryFiles(places, place, random.randbytes(8))
-    places.close()
+    backends = Backends(RealDisk())
+    yield RepositoryFiles(backends, location, random.randbytes(8))
+    backends.close()
 
 
 def problems_in(repository: RepositoryFiles) -> list:

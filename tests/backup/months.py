@@ -34,7 +34,7 @@ class Months:
         (self.path / "snapshots").mkdir(parents=True)
         self.cluster = Cluster.fresh(RealDisk(), str(root), 7, archive=f"{self.path}/wal")
         self.day = 0
-        self._places = Backends(RealDisk())  # a client of an object store takes long to make
+        self._backends = Backends(RealDisk())  # a client of an object store takes long to make
 
     def pass_days(self, days: int, every: int = 1) -> None:
         """Some log each day, and a backup on some days."""
@@ -49,7 +49,7 @@ class Months:
                 self.verify(self.repository())
 
     def verify(self, repository: RepositoryFiles, later_ns: int = 0) -> None:
-        """Say that the newest backup is good."""
+        """Record that the newest backup is good."""
         backup = repository.find("latest")
         time_ns, timeline = inventory.state_ns(backup), str(self.cluster.manifest.history.timeline)
         write_check(
@@ -83,9 +83,9 @@ class Months:
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
         return upload.Source(manifest_format.encode(manifest), _In(published))
 
-    def repository(self, place: Path | str = "") -> RepositoryFiles:
-        """The repository, or that at another place, as another process sees it."""
-        return RepositoryFiles(self._places, str(place or self.path), random.randbytes(8))
+    def repository(self, location: Path | str = "") -> RepositoryFiles:
+        """The repository, or that at another location, as another process sees it."""
+        return RepositoryFiles(self._backends, str(location or self.path), random.randbytes(8))
 
 
 class _In:
@@ -109,5 +109,5 @@ def in_memory(months):
 
 def files_in(path: Path) -> set[str]:
     """All files of a repository that a restore may need."""
-    found = (file.relative_to(path) for file in path.rglob("*") if file.is_file())
-    return {str(file) for file in found if file.parts[0] != "records"}
+    files = (file.relative_to(path) for file in path.rglob("*") if file.is_file())
+    return {str(file) for file in files if file.parts[0] != "records"}

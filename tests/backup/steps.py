@@ -53,9 +53,9 @@ def before_step(number: int, act: Callable[[], None]) -> Iterator[list[int]]:
     def asking(self: S3Backend, operation: str, *args: Any, **options: Any) -> Any:
         if operation in _IN_STORE:
             step()
-        return ask(self, operation, *args, **options)
+        return request(self, operation, *args, **options)
 
-    ask = S3Backend._request
+    request = S3Backend._request
     with pytest.MonkeyPatch.context() as patch:
         for name in _ON_DISK:
             patch.setattr(RealDisk, name, stepping(getattr(RealDisk, name)))

@@ -1,4 +1,4 @@
-"""`drill` and `backup-verify --restore` fail for every kind of damage to every file, and only for damage."""
+"""`drill` and `backup-verify --restore` fail for every kind of corruption of every file, and only then."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def typed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Admin:
     return lambda *words: run_admin(words, {"TMPDIR": str(tmp_path)}, monkeypatch)
 
 
-def test_a_sound_repository_is_proven(repo: Path, typed: Admin, tmp_path: Path) -> None:
-    """Both say what they have compared, and record it. The newest moment is behind the last backup."""
+def test_an_intact_repository_is_verified(repo: Path, typed: Admin, tmp_path: Path) -> None:
+    """Both report what they have compared, and record it. The newest write is after the last backup."""
     verified = typed("backup-verify", "--restore", "--repo", repo, "--format", "json")
     assert verified.code == 0 and verified.json["rows"] == 2 and not verified.json["damage"], verified
     metrics = tmp_path / "x.prom"
@@ -89,7 +89,7 @@ def _replace(path: Path, other: Path) -> None:
     )
 
 
-DAMAGE: dict[str, Callable[[Path, Path], object]] = {
+CORRUPTIONS: dict[str, Callable[[Path, Path], object]] = {
     "missing": lambda path, _: path.unlink(),
     "empty": lambda path, _: path.write_bytes(b""),
     "short": lambda path, _: path.write_bytes(path.read_bytes()[:-5]),
@@ -99,9 +99,9 @@ DAMAGE: dict[str, Callable[[Path, Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("kind", DAMAGE)
-def test_damage_is_found(kind: str, repo: Path, other: Path, typed: Admin, tmp_path: Path) -> None:
-    """A missing record is no damage: no restore needs one."""
+@pytest.mark.parametrize("kind", CORRUPTIONS)
+def test_corruption_is_detected(kind: str, repo: Path, other: Path, typed: Admin, tmp_path: Path) -> None:
+    """A missing record is not corruption: no restore needs one."""
     files = [path.relative_to(repo) for path in sorted(repo.rglob("*")) if path.is_file()]
     for number, name in enumerate(files):
         if kind == "missing" and name.parts[0] == "records":
@@ -109,7 +109,7 @@ def test_damage_is_found(kind: str, repo: Path, other: Path, typed: Admin, tmp_p
         corrupt = tmp_path / "damaged"
         shutil.copytree(repo, corrupt)
         before = {path: path.read_bytes() for path in corrupt.rglob("*") if path.is_file()}
-        DAMAGE[kind](corrupt / name, other)
+        CORRUPTIONS[kind](corrupt / name, other)
         if {path: path.read_bytes() for path in corrupt.rglob("*") if path.is_file()} != before:
             ended = typed(*PROOFS[number % 2], "--repo", corrupt)
             assert ended.code in (4, 5, 6), (kind, name, ended)

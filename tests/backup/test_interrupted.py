@@ -47,39 +47,39 @@ def test_expire_killed_before_any_step(tmp_path: Path) -> None:
     assert wanted < files_in(months.path)
 
     def run(number: int) -> int:
-        place = tmp_path / f"{number}"
-        shutil.copytree(months.path, place)
+        location = tmp_path / f"{number}"
+        shutil.copytree(months.path, location)
         with before_step(number, kill) as begun:
             try:
-                run_expire(months.repository(place), T0 + HOUR)
+                run_expire(months.repository(location), T0 + HOUR)
             except Killed:
                 assert len(begun) > number
-        assert wanted <= files_in(place)
-        assert problems_in(months.repository(place)) == []
-        run_expire(months.repository(place), T0 + HOUR)
-        assert files_in(place) == wanted
+        assert wanted <= files_in(location)
+        assert problems_in(months.repository(location)) == []
+        run_expire(months.repository(location), T0 + HOUR)
+        assert files_in(location) == wanted
         return len(begun)
 
     each_step(run, 2)
 
 
 def test_copy_killed_before_any_step(tmp_path: Path) -> None:
-    """No backup is visible there before it is whole, and the next copy ends the work."""
+    """No backup is visible there before it is complete, and the next copy ends the work."""
     months = Months(tmp_path)
     months.pass_days(2)
 
     def run(number: int) -> int:
-        place = tmp_path / f"{number}"
-        place.mkdir()
+        location = tmp_path / f"{number}"
+        location.mkdir()
         with before_step(number, kill) as begun:
             try:
-                copy(months.repository(), months.repository(place), lambda: T0)
+                copy(months.repository(), months.repository(location), lambda: T0)
             except Killed:
                 assert len(begun) > number
-        assert all(backup.is_complete for backup in months.repository(place).backups() if backup.manifest)
-        copy(months.repository(), months.repository(place), lambda: T0)
-        assert problems_in(months.repository(place)) == []
-        assert files_in(place) == files_in(months.path)
+        assert all(backup.is_complete for backup in months.repository(location).backups() if backup.manifest)
+        copy(months.repository(), months.repository(location), lambda: T0)
+        assert problems_in(months.repository(location)) == []
+        assert files_in(location) == files_in(months.path)
         return len(begun)
 
     each_step(run, 7)
@@ -87,7 +87,7 @@ def test_copy_killed_before_any_step(tmp_path: Path) -> None:
 
 @pytest.fixture
 def stored(bucket: Store, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
-    """Names an empty place in an object store."""
+    """Names an empty location in an object store."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     return lambda: f"s3://{BUCKET}/{uuid.uuid4()}"
@@ -110,21 +110,21 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
     objects = read_tree(months.repository(model), "")
 
     def run(number: int) -> int:
-        place = stored()
-        store = months.repository(place).backend
+        location = stored()
+        store = months.repository(location).backend
         for path, data in objects.items():
             store.write(path, data)
 
         def back_up() -> None:
-            upload.create(months.repository(place), source, T0 + HOUR)
+            upload.create(months.repository(location), source, T0 + HOUR)
 
         def clean() -> None:
-            run_expire(months.repository(place), T0 + HOUR)
+            run_expire(months.repository(location), T0 + HOUR)
 
         one, other = (clean, back_up) if first == "expire" else (back_up, clean)
         with before_step(number, lambda: (other(), clean())) as begun:
             one()
-        repository = months.repository(place)
+        repository = months.repository(location)
         if len(begun) <= number:  # there was no such step
             other()
         new, *left = repository.backups()
@@ -137,7 +137,7 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
 
 def read_tree(repository: RepositoryFiles, folder: str) -> dict[str, bytes]:
     """All files of a repository by their paths."""
-    found: dict[str, bytes] = {}
+    files: dict[str, bytes] = {}
     for name in repository.files.list(f"{repository.location}/{folder}".rstrip("/")):
         path = f"{folder}{name}"
         data = (
@@ -145,5 +145,5 @@ def read_tree(repository: RepositoryFiles, folder: str) -> dict[str, bytes]:
             if repository.files.stat(f"{repository.location}/{path}").is_directory
             else repository.read(path)
         )
-        found |= read_tree(repository, f"{path}/") if data is None else {path: data}
-    return found
+        files |= read_tree(repository, f"{path}/") if data is None else {path: data}
+    return files

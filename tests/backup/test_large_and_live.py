@@ -72,8 +72,8 @@ def test_the_work_of_a_list_grows_with_the_log_and_no_faster(tmp_path):
     assert lines_run(list_backups, many) < 4 * lines_run(list_backups, few)
 
 
-@pytest.mark.parametrize("place", ["store"], indirect=True)
-def test_a_list_asks_a_store_for_no_known_segment(tmp_path, repository, monkeypatch):
+@pytest.mark.parametrize("location", ["store"], indirect=True)
+def test_a_list_requests_no_known_segment_from_a_bucket(tmp_path, repository, monkeypatch):
     """Bug: it sent two requests for each one."""
     copy(with_segments(tmp_path, 8).repository(), repository, lambda: 0)
     from_files = list_backups(repository)
@@ -83,7 +83,7 @@ def test_a_list_asks_a_store_for_no_known_segment(tmp_path, repository, monkeypa
     assert reads and not [name for name in reads if name.endswith(".wal")]
 
 
-@pytest.mark.parametrize("place", ["store"], indirect=True)
+@pytest.mark.parametrize("location", ["store"], indirect=True)
 def test_a_push_does_not_list_a_store(tmp_path, repository, monkeypatch):
     """Bug: each push listed the whole log twice, which takes 90 requests after a month."""
     months = with_segments(tmp_path, 4)
@@ -107,7 +107,7 @@ def test_copy_and_expire_do_not_list_the_log_for_each_file(tmp_path, monkeypatch
 
 
 def test_a_later_pin_is_copied_too(tmp_path):
-    """Bug: only a new backup took its pin along, so `expire` deleted the pinned one in the other place."""
+    """Bug: only a new backup took its pin along, so `expire` deleted the pinned one in the copy."""
     months = with_segments(tmp_path, 4)
     (tmp_path / "offsite").mkdir()
     here, there = months.repository(), months.repository(tmp_path / "offsite")
@@ -124,7 +124,7 @@ def test_a_later_pin_is_copied_too(tmp_path):
 def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
     """Bug: a list, a drill or a restore failed if wal-receive finished a segment meanwhile."""
     wal = f"{with_segments(tmp_path, 4).path}/wal"
-    whole = check_log(Catalog(RealDisk(), wal), bodies=True)
+    expected = check_log(Catalog(RealDisk(), wal), bodies=True)
     *_, finished, newest = segment_files(wal)
     part = finished.rename(f"{finished}.part")
     newest.rename(f"{newest}.part")
@@ -139,7 +139,7 @@ def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
     catalog = Catalog(Live(), wal)
     if part.exists():
         part.rename(finished)
-    assert check_log(catalog, bodies=True) == whole and not whole.problems
+    assert check_log(catalog, bodies=True) == expected and not expected.problems
     assert len(list(catalog.seals(catalog.files[0].timeline))) == len(catalog.files)
 
 

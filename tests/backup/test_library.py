@@ -64,11 +64,19 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
-def test_the_example(place: str, tmp_path: Path) -> None:
+def test_the_example(location: str, tmp_path: Path) -> None:
     """A directory needs only the base dependencies. The blocking calls run inside an event loop."""
     (tmp_path / "copy").mkdir()
     extras = ["click", "aiohttp", "prometheus_client", "apsw", "botocore", "cryptography"]
-    command = [sys.executable, "-W", "error", "-c", EXAMPLE, place, *(extras if place[0] == "/" else ())]
+    command = [
+        sys.executable,
+        "-W",
+        "error",
+        "-c",
+        EXAMPLE,
+        location,
+        *(extras if location[0] == "/" else ()),
+    ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 

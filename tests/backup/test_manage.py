@@ -120,7 +120,7 @@ def test_copy_skips_a_backup_in_progress_and_reports_an_incomplete_one(months, t
     assert target.find("late").id == newest
 
 
-def test_copy_brings_a_partial_segment_until_the_whole_one_replaces_it(months, repository):
+def test_copy_keeps_a_partial_segment_until_the_sealed_one_replaces_it(months, repository):
     months.cluster.put("a", 1)
     months.cluster.put("b", 2)
     months.cluster.seal()

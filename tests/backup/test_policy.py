@@ -67,7 +67,7 @@ class World:
         self._add(name)
 
     def back_up(self, *, verified: bool = True, complete: bool = True, until_ns: int = 0) -> None:
-        """A backup of this moment."""
+        """A backup of the current state."""
         name = f"snapshots/{self.index}"
         is_good = verified and complete
         self.backups[name] = BackupItem(name, self.own, self.index, self.log_ns, complete, is_good, until_ns)
@@ -76,16 +76,16 @@ class World:
     def restore(self, days: int) -> None:
         """Go back to the end of a segment that is so old, on a new timeline. Its first state is a backup."""
         reach, reachable = ancestry(self.timelines, self.own), self.reachable(self.left)
-        found = [
+        segments = [
             segment
             for name, segment in self.segments.items()
             if segment.last_index <= reach.get(segment.timeline, -1)
             and self.true_ns[name] <= self.now_ns - days * DAY_NS
             and segment.last_index in reachable
         ]
-        if not found:
+        if not segments:
             return
-        cut = max(found, key=lambda segment: segment.last_index)
+        cut = max(segments, key=lambda segment: segment.last_index)
         self.own = Timeline(self.own.counter + 1, len(self.timelines))
         self.index += JUMP
         self.log_ns = max(self.log_ns, self.now_ns + self.clock_ahead_ns) + 1
@@ -102,11 +102,11 @@ class World:
             [self.backups[name] for name in self.left & self.backups.keys()],
             [self.segments[name] for name in self.left & self.segments.keys()],
         )
-        found = plan(contents, KEEP)
-        assert found.stays.keys() | set(found.going) == self.left
-        assert not found.stays.keys() & set(found.going)
-        self.left -= set(found.going[: round(part * len(found.going))])
-        return found
+        planned = plan(contents, KEEP)
+        assert planned.stays.keys() | set(planned.going) == self.left
+        assert not planned.stays.keys() & set(planned.going)
+        self.left -= set(planned.going[: round(part * len(planned.going))])
+        return planned
 
     def _add(self, name: str) -> None:
         self.true_ns[name] = self.now_ns
@@ -116,16 +116,16 @@ class World:
 
     def reachable(self, there: Collection[str]) -> set[int]:
         """The ends of segments to which these files lead, from a verified backup or from the first entry."""
-        found = {0}
+        indexes = {0}
         bases = {item.base_index: item.fork_index for item in self.timelines.values() if item.parent}
         for segment in self.segments.values():
             before, end = segment.first_index - 1, segment.last_index
             before = bases[before] if before in bases and not self._is_good(before, there) else before
             if self._is_good(end, there) or (
-                segment.name in there and (before in found or self._is_good(before, there))
+                segment.name in there and (before in indexes or self._is_good(before, there))
             ):
-                found.add(end)
-        return found
+                indexes.add(end)
+        return indexes
 
     def _is_good(self, index: int, there: Collection[str]) -> bool:
         name = f"snapshots/{index}"
@@ -167,11 +167,11 @@ def period_of(backup: BackupItem, days: int) -> tuple[Timeline, int]:
 
 def ancestry(timelines: dict[Timeline, TimelineItem], timeline: Timeline) -> dict[Timeline, int]:
     """The timeline and its ancestors, each with the last index that counts."""
-    found, index = {timeline: 1 << 64}, 0
+    last_indexes, index = {timeline: 1 << 64}, 0
     while (parent := timelines[timeline].parent) is not None:
         index, timeline = timelines[timeline].fork_index, parent
-        found[timeline] = index
-    return found
+        last_indexes[timeline] = index
+    return last_indexes
 
 
 PARTS = st.sampled_from((1.0, 1.0, 0.5, 0.1))
@@ -181,7 +181,7 @@ STEPS = st.one_of(
     st.tuples(st.just("busy"), st.integers(1, 12), PARTS),
     st.tuples(st.just("no backups"), st.integers(1, 40), PARTS),
     st.tuples(st.just("unverified"), st.integers(1, 40), PARTS),
-    st.tuples(st.just("damaged"), st.integers(1, 3), PARTS),
+    st.tuples(st.just("corrupt"), st.integers(1, 3), PARTS),
     st.tuples(st.just("pin"), st.integers(1, 100), PARTS),
     st.tuples(st.just("restore"), st.integers(0, 40), PARTS),
 )
@@ -190,7 +190,7 @@ CLOCKS = st.tuples(st.just("clock"), st.integers(-400, 4000), PARTS)
 
 def live(world: World, what: str, number: int, part: float = 1.0) -> None:
     """One step. `expire` runs after each day, and all is checked every five days and at the end."""
-    for turn in range(number if what in ("days", "busy", "no backups", "unverified", "damaged") else 1):
+    for turn in range(number if what in ("days", "busy", "no backups", "unverified", "corrupt") else 1):
         match what:
             case "restore":
                 world.restore(number)
@@ -203,7 +203,7 @@ def live(world: World, what: str, number: int, part: float = 1.0) -> None:
                 if what != "no backups":
                     until_ns = world.log_ns + number * DAY_NS if what == "pin" else 0
                     world.back_up(
-                        verified=what != "unverified", complete=what != "damaged", until_ns=until_ns
+                        verified=what != "unverified", complete=what != "corrupt", until_ns=until_ns
                     )
                 world.write(hours)
         world.expire(part)
@@ -214,7 +214,7 @@ def live(world: World, what: str, number: int, part: float = 1.0) -> None:
 
 @settings(max_examples=12, deadline=None)
 @given(st.lists(STEPS, min_size=1, max_size=8))
-def test_every_promised_moment_can_be_restored_and_nothing_else_stays_for_long(steps):
+def test_every_promised_time_can_be_restored_and_nothing_else_stays_for_long(steps):
     world = World()
     for step in steps:
         live(world, *step)
@@ -230,7 +230,7 @@ def test_a_wrong_clock_costs_a_week_at_the_most(steps):
         live(world, *step)
 
 
-def test_nothing_goes_while_another_line_may_be_alive():
+def test_nothing_expires_while_another_timeline_may_be_alive():
     """The old nodes ran on through the restore. That ends when they give way, or are silent for 30 days."""
     world = World()
     live(world, "days", 100)
@@ -239,8 +239,8 @@ def test_nothing_goes_while_another_line_may_be_alive():
     world.write(1, old)
     for _ in range(KEEP.full_days):
         live(world, "days", 1)
-        found = world.expire()
-        assert not found.going and str(old) in found.held
+        planned = world.expire()
+        assert not planned.going and str(old) in planned.held
     ended = copy.deepcopy(world)
     ended.timelines[old] = ended.timelines[old]._replace(ended=True)
     assert ended.expire().going
@@ -257,7 +257,7 @@ def test_nothing_goes_without_a_verified_backup():
 
 
 def test_a_backup_of_unknown_age_stays():
-    """A later release wrote its manifest, or it is damaged: only a person can say that nobody needs it."""
+    """A later release wrote its manifest, or it is corrupt: only a person can say that nobody needs it."""
     world = World()
     live(world, "days", 100)
     world.backups["snapshots/odd"] = BackupItem("snapshots/odd", world.own, 5, 0, False, False)

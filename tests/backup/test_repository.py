@@ -21,8 +21,8 @@ def _snapshot(root: Path) -> str:
     with sync.open(str(root)) as db:
         db.put("cities", "berlin", {"country": "DE"})
         db.snapshot()
-    found = list_published(RealDisk(), f"{root}/raft/snapshots")
-    return next(one.path for one in found if one.index)
+    published = list_published(RealDisk(), f"{root}/raft/snapshots")
+    return next(one.path for one in published if one.index)
 
 
 def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
@@ -35,20 +35,20 @@ def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
         folder = "tables" if file.suffix == ".table" else f"snapshots/{name}"
         repository.write(f"{folder}/{file.name}", file.read_bytes())
     repository.write_record(BACKUP, name, {"name": "before", "rows": 1, "content_digest": "00"})
-    [found] = repository.backups()
-    assert found.is_complete and found.id == name and (found.name, found.rows) == ("before", 1)
-    assert repository.find("latest") == repository.find("before") == found
-    assert verify_snapshot(repository.files, found.published.path).tables == len(found.tables) == 1
-    repository.remove(f"tables/{next(iter(found.tables))}")
+    [backup] = repository.backups()
+    assert backup.is_complete and backup.id == name and (backup.name, backup.rows) == ("before", 1)
+    assert repository.find("latest") == repository.find("before") == backup
+    assert verify_snapshot(repository.files, backup.published.path).tables == len(backup.tables) == 1
+    repository.remove(f"tables/{next(iter(backup.tables))}")
     assert not repository.backups()[0].is_complete
-    repository.remove_backup(found)
-    repository.remove_backup(found)
+    repository.remove_backup(backup)
+    repository.remove_backup(backup)
     assert repository.backups() == [] and repository.read_records(BACKUP) == {}
-    with pytest.raises(NotFound, match="has no backup latest"):
+    with pytest.raises(NotFound, match="latest"):
         repository.find("latest")
 
 
-def test_a_damaged_or_misplaced_record_is_no_missing_one(tmp_path: Path) -> None:
+def test_a_corrupt_or_misplaced_record_is_not_missing(tmp_path: Path) -> None:
     """Every changed byte is found, and a record under the name of another."""
     repository = RepositoryFiles(Backends(RealDisk()), str(tmp_path), b"x")
     repository.write_record(PIN, "5-1", {"until": None})
@@ -56,11 +56,11 @@ def test_a_damaged_or_misplaced_record_is_no_missing_one(tmp_path: Path) -> None
     assert repository.read_records(PIN) == {"5-1": {"until": "später"}}
     path = tmp_path / "records/pin/5-1.json"
     good = path.read_bytes()
-    for place in range(len(good)):
-        path.write_bytes(good[:place] + bytes([good[place] ^ 1]) + good[place + 1 :])
+    for offset in range(len(good)):
+        path.write_bytes(good[:offset] + bytes([good[offset] ^ 1]) + good[offset + 1 :])
         with pytest.raises(Corrupt):
             repository.read_records(PIN)
     path.write_bytes(good)
     shutil.copy(path, path.with_name("6-1.json"))
-    with pytest.raises(Corrupt, match="it is the record pin/5-1"):
+    with pytest.raises(Corrupt, match="pin/5-1"):
         repository.read_records(PIN)

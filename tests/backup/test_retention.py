@@ -43,7 +43,7 @@ def run_expire(months: Months, at_ns: int, keep: Keep = KEEP) -> list[str]:
 
 
 def check_restores(months: Months, index: int, truth: Cluster | None = None) -> None:
-    """A real restore to this index brings the rows that the cluster had. `truth` is the cluster on a line
+    """A real restore to this index brings the rows that the cluster had. `truth` is the cluster on a timeline
     that a restore has left."""
     truth = truth or months.cluster
     root = months.root / f"restored-{random.random()}"
@@ -61,8 +61,8 @@ def check_restores(months: Months, index: int, truth: Cluster | None = None) -> 
     assert rows_in(RealDisk(), str(root)) == truth.rows_at(index)
 
 
-def test_two_runs_delete_what_the_first_one_condemned(tmp_path: Path) -> None:
-    """And what is promised is restored: any moment of the last days, and each older backup."""
+def test_two_runs_delete_what_the_first_one_marks(tmp_path: Path) -> None:
+    """And what is promised is restored: any time of the last days, and each older backup."""
     months = Months(tmp_path)
     months.pass_days(30)
     before, now_ns = files_in(months.path), T0 + 30 * DAY
@@ -81,7 +81,7 @@ def test_two_runs_delete_what_the_first_one_condemned(tmp_path: Path) -> None:
     assert months.repository().read_records(MARKED) == {}
 
 
-def test_a_copy_in_every_kind_of_place_expires(repository: RepositoryFiles, tmp_path: Path) -> None:
+def test_a_copy_on_every_backend_expires(repository: RepositoryFiles, tmp_path: Path) -> None:
     """A directory, a host over ssh, an object store. No table is left that no backup needs."""
     months = Months(tmp_path / "source")
     for _ in range(3):
@@ -110,7 +110,7 @@ def test_what_is_pinned_within_the_hour_stays(tmp_path: Path) -> None:
 
 
 def test_what_a_restore_has_left_stays_as_long_as_its_age_promises(tmp_path: Path) -> None:
-    """Its log for 4 days, then a backup a week. The new line needs the log of the old one before the fork."""
+    """Its log for 4 days, then a backup a week. The new timeline needs the old log before the fork."""
     months = Months(tmp_path)
     months.pass_days(10)
     old = months.cluster
@@ -160,7 +160,7 @@ def test_the_headers_of_a_known_segment_are_not_read_again(tmp_path: Path) -> No
     assert first.name not in str(known.problems) and last.name in str(known.problems)
 
 
-def test_the_verbs_say_what_they_do(tmp_path: Path) -> None:
+def test_the_commands_report_what_they_do(tmp_path: Path) -> None:
     """The plan is what --confirm does, and the list names it too."""
     months = Months(tmp_path)
     months.pass_days(45, every=3)

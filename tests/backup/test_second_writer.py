@@ -183,7 +183,10 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
     assert restored_rows(months) == restored_rows(months, now) == months.cluster.rows
     assert restored_rows(months, repo=tmp_path / "offsite") == months.cluster.rows
     assert restored_rows(months, timeline=str(other)) == staging.rows
-    assert [line.state for line in list_repository(repository, KEEP, T0).timelines] == ["lives", "retired"]
+    assert [timeline.state for timeline in list_repository(repository, KEEP, T0).timelines] == [
+        "lives",
+        "retired",
+    ]
     retire.reinstate(repository, str(other))
     assert retire.latest_conflict(repository, own)
 

@@ -63,11 +63,13 @@ def test_every_call_refuses_a_dangling_directory(months, second, tmp_path, part)
         assert refused.value.detail["path"] == f"{repo.location}/{part}"
 
 
-@pytest.mark.parametrize("place", ["directory", pytest.param("host", marks=pytest.mark.slow)], indirect=True)
-def test_a_dangling_log_is_refused_on_every_file_system(place, tmp_path):
+@pytest.mark.parametrize(
+    "location", ["directory", pytest.param("host", marks=pytest.mark.slow)], indirect=True
+)
+def test_a_dangling_log_is_refused_on_every_file_system(location, tmp_path):
     dangle(tmp_path / "repo/wal")
     with pytest.raises(RefusedByState):
-        Repository(place).expire()
+        Repository(location).expire()
 
 
 @pytest.mark.parametrize("pattern", ["records", "records/pin", "records/pin/*"])

@@ -1,4 +1,4 @@
-"""backup-create, from a running server into each kind of place."""
+"""The backup command, from a running server to each backend."""
 
 from __future__ import annotations
 
@@ -40,20 +40,20 @@ def _rpc_port(server: Server) -> str:
 
 @pytest.fixture
 def typed(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
-    """`neumann-admin`, with that server to ask."""
+    """`neumann-admin`, pointed at that server."""
     return lambda *words: run_admin(
         words, {"NEUMANN_ADMIN": server.url, "NEUMANN_SSH": os.environ.get("NEUMANN_SSH", "ssh")}, monkeypatch
     )
 
 
 def test_the_next_backup_moves_only_what_changed(
-    server: Server, typed: Admin, place: str, repository: RepositoryFiles
+    server: Server, typed: Admin, location: str, repository: RepositoryFiles
 ) -> None:
-    first = typed("backup-create", "--repo", place, "--name", "first", "--format", "json")
+    first = typed("backup-create", "--repo", location, "--name", "first", "--format", "json")
     assert first.code == 0, first
     assert first.json["moved_bytes"] == first.json["bytes"] > 100_000
     assert typed("put", "rows", "000001", '"changed"').code == 0
-    second = typed("backup-create", "--repo", place, "--format", "json")
+    second = typed("backup-create", "--repo", location, "--format", "json")
     assert second.code == 0 and second.json["moved_bytes"] < 0.05 * second.json["bytes"], second
     assert second.json["rows"] == first.json["rows"] == 20_000
     assert second.json["content_digest"] != first.json["content_digest"]
@@ -64,9 +64,9 @@ def test_the_next_backup_moves_only_what_changed(
     assert typed("archive-flush").code == 0
     for file in server.archive.iterdir():
         repository.write(f"wal/{file.name}", file.read_bytes())
-    drilled = typed("drill", "--repo", place, "--format", "json")
+    drilled = typed("drill", "--repo", location, "--format", "json")
     assert drilled.code == 0 and drilled.json["content_digest"] == second.json["content_digest"], drilled
-    again = typed("backup-create", "--repo", place, "--name", "first")
+    again = typed("backup-create", "--repo", location, "--name", "first")
     assert again.code == 9 and len(repository.backups()) == 2
 
 
@@ -95,25 +95,25 @@ def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin,
     assert typed("backup-verify", "--repo", repository.location).code == 0
 
 
-def test_a_condemned_table_gets_a_copy_of_its_own(
+def test_a_table_file_marked_for_deletion_gets_its_own_copy(
     server: Server, typed: Admin, bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`expire` may delete it from tables/ at any moment."""
+    """`expire` may delete it from tables/ at any time."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
-    place = f"s3://{remotes.BUCKET}/condemned"
-    repository = RepositoryFiles(Backends(RealDisk()), place, b"x")
-    assert typed("backup-create", "--repo", place).code == 0
-    files = [f"tables/{name}" for name in repository.files.list(f"{place}/tables")]
+    location = f"s3://{remotes.BUCKET}/condemned"
+    repository = RepositoryFiles(Backends(RealDisk()), location, b"x")
+    assert typed("backup-create", "--repo", location).code == 0
+    files = [f"tables/{name}" for name in repository.files.list(f"{location}/tables")]
     repository.write_record(MARKED, "x", {"files": files, "condemned_ns": 0})
-    assert typed("backup-create", "--repo", place).code == 0
+    assert typed("backup-create", "--repo", location).code == 0
     for path in files:
         repository.remove(path)
     newest, before = repository.backups()
     assert newest.is_complete and not before.is_complete
-    verified = typed("backup-verify", newest.id, "--repo", place, "--format", "json")
+    verified = typed("backup-verify", newest.id, "--repo", location, "--format", "json")
     assert verified.code == 0 and any(before.id in what for what in verified.json["skipped"])
-    assert typed("backup-verify", "--repo", place).code == 5
+    assert typed("backup-verify", "--repo", location).code == 5
 
 
 def test_without_a_majority_the_newest_backup_is_named(tmp_path: Path) -> None:
@@ -132,9 +132,7 @@ def test_without_a_majority_the_newest_backup_is_named(tmp_path: Path) -> None:
         assert ended.code == 8 and f"the newest backup is {made['id']}, of " in ended.err, ended
 
 
-def test_a_table_that_was_found_damaged_is_brought_again(
-    server: Server, typed: Admin, tmp_path: Path
-) -> None:
+def test_a_corrupt_table_file_is_uploaded_again(server: Server, typed: Admin, tmp_path: Path) -> None:
     """Backups share it. Only its end is read when the next one is made, and that is good."""
     create = ("backup-create", "--repo", tmp_path, "--format", "json")
     assert typed(*create).code == 0
@@ -142,8 +140,8 @@ def test_a_table_that_was_found_damaged_is_brought_again(
     data = bytearray(largest.read_bytes())
     data[len(data) // 3] ^= 1
     largest.write_bytes(data)
-    found = typed("backup-verify", "--repo", tmp_path)
-    assert found.code == 5 and largest.name in found.out, found
+    verified = typed("backup-verify", "--repo", tmp_path)
+    assert verified.code == 5 and largest.name in verified.out, verified
     again = typed(*create)
     assert again.code == 0 and again.json["moved_bytes"] >= len(data), again
     assert typed("backup-verify", "--repo", tmp_path).code == 0

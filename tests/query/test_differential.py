@@ -1,4 +1,4 @@
-"""Random statements give the same answers as SQLite with the same rows in its own tables."""
+"""Random statements give the same results as SQLite with the same rows in its own tables."""
 
 from __future__ import annotations
 
@@ -137,16 +137,16 @@ def statement(rng: random.Random) -> tuple[str, bool]:
 def test_statements(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     view, peer = both(rng, tmp_path)
-    answered = 0
+    nonempty = 0
     for _ in range(150):
         sql, is_ordered = statement(rng)
         ours = ask(view, sql)
         if ALL in sql:  # its columns are in another order
             sql = sql.replace("*", ", ".join(map(quoted, ours.columns)), 1)
-        found, expected = list(map(repr, ours.rows)), list(map(repr, peer.execute(sql)))
-        assert found == expected if is_ordered else Counter(found) == Counter(expected), sql
-        answered += bool(expected)
-    assert answered > 50
+        actual, expected = list(map(repr, ours.rows)), list(map(repr, peer.execute(sql)))
+        assert actual == expected if is_ordered else Counter(actual) == Counter(expected), sql
+        nonempty += bool(expected)
+    assert nonempty > 50
 
 
 def term(rng, alias):
@@ -234,13 +234,13 @@ def join(rng):
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
     view, peer = both(rng, tmp_path, rows=18)
-    answered = 0
+    nonempty = 0
     for _ in range(150):
         sql = join(rng)
         expected = list(peer.execute(sql))
         assert repr(ask(view, sql).rows) == repr(expected), sql
-        answered += bool(expected)
-    assert answered > 50
+        nonempty += bool(expected)
+    assert nonempty > 50
 
 
 @pytest.mark.parametrize(

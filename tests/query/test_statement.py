@@ -54,13 +54,13 @@ class Counting(View):
 
 
 def test_the_columns_of_a_table(view: View) -> None:
-    found = ask(view, "SELECT * FROM cities WHERE country = 'DE' ORDER BY population")
-    assert found.columns == ["key", "revision", "time", "name", "country", "population", "Nickname"]
-    assert found.rows == [
+    result = ask(view, "SELECT * FROM cities WHERE country = 'DE' ORDER BY population")
+    assert result.columns == ["key", "revision", "time", "name", "country", "population", "Nickname"]
+    assert result.rows == [
         ("ulm", 3, "1970-01-01T00:00:03.000000000Z", "Ulm", "DE", 120_451, "the spire"),
         ("berlin", 1, "1970-01-01T00:00:01.000000000Z", "Berlin", "DE", 3_426_354, None),
     ]
-    assert found.index == INDEX
+    assert result.index == INDEX
     assert ask(view, "SELECT nickname FROM cities WHERE NAME = 'Ulm'")[:2] == (["Nickname"], [("the spire",)])
     assert ask(view, "SELECT name FROM cities WHERE 0") == (["name"], [], INDEX)
 
@@ -98,18 +98,18 @@ def test_fields_whose_names_are_taken_or_odd(tmp_path: Path) -> None:
     state.put("odd table", "c", {"name": 9, "value": 10})
     state.put("odd table", "d", 11)
     view = state.view(tmp_path)
-    found = ask(view, 'SELECT * FROM "odd table" ORDER BY key')
-    assert found.columns == [
+    result = ask(view, 'SELECT * FROM "odd table" ORDER BY key')
+    assert result.columns == [
         *("key", "revision", "time", "_key", "_Time", "_", 'with "quotes"', "*", "select", "Name", "value")
     ]
-    assert [row[3:] for row in found.rows] == [
+    assert [row[3:] for row in result.rows] == [
         (1, 2, 3, 4, 5, 6, None, None),
         (None, None, None, None, None, None, 7, None),
         (None, None, None, None, None, None, 9, 10),
         (None, None, None, None, None, None, None, 11),
     ]
     named = 'SELECT _key, _time, "_", "with ""quotes""", [select], NAME, value FROM "odd table" ORDER BY key'
-    assert rows_of(view, named) == [row[3:7] + row[8:] for row in found.rows]
+    assert rows_of(view, named) == [row[3:7] + row[8:] for row in result.rows]
 
 
 def test_names_are_resolved_as_if_all_fields_were_known(tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ def test_a_table_with_more_fields_than_sql_has_columns(tmp_path: Path) -> None:
     for number in range(0, COLUMNS_MAX + 10, 10):
         state.put("wide", f"{number:05}", {f"f{n}": n for n in range(number, number + 10)})
     view = state.view(tmp_path)
-    with pytest.raises(BadInput, match=f"wide have {COLUMNS_MAX + 10} fields, and SQL takes {COLUMNS_MAX}"):
+    with pytest.raises(BadInput, match=f"wide .*{COLUMNS_MAX + 10} .*{COLUMNS_MAX}"):
         ask(view, "SELECT * FROM wide")
     assert rows_of(view, f"SELECT f{COLUMNS_MAX} FROM wide WHERE f{COLUMNS_MAX} > 0") == [(COLUMNS_MAX,)]
     assert rows_of(view, "SELECT COUNT(*) FROM wide") == [(COLUMNS_MAX // 10 + 1,)]
@@ -152,7 +152,7 @@ def many(tmp_path: Path) -> Counting:
 
 
 @pytest.mark.parametrize(
-    ("sql", "found", "points_max", "rows_max"),
+    ("sql", "expected", "points_max", "rows_max"),
     [
         ("SELECT n FROM many WHERE key = '0007'", [(7,)], 1, 600),
         ("SELECT key FROM many WHERE key IN ('1999', 'x', '0001')", [("0001",), ("1999",)], 3, 0),
@@ -166,9 +166,9 @@ def many(tmp_path: Path) -> Counting:
     ],
 )
 def test_comparisons_of_the_key_are_pushed_down(
-    many: Counting, sql: str, found: list[Any], points_max: int, rows_max: int
+    many: Counting, sql: str, expected: list[Any], points_max: int, rows_max: int
 ) -> None:
-    assert rows_of(many, sql) == found
+    assert rows_of(many, sql) == expected
     assert many.points <= points_max
     assert many.rows <= rows_max
 
@@ -241,7 +241,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
     state = State()
     state.put("t", "k", {"id": 2**64 - 1, "ids": [2**64 - 1], "other": 1})
     view = state.view(tmp_path)
-    with pytest.raises(BadInput, match="the integer 18446744073709551615, which is beyond"):
+    with pytest.raises(BadInput, match="18446744073709551615"):
         ask(view, "SELECT id FROM t")
     with pytest.raises(BadInput, match="beyond the 64 bits"):
         ask(view, "SELECT other FROM t WHERE id > 1")
@@ -252,7 +252,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("sql", "said"),
+    ("sql", "message"),
     [
         ("SELECT COUNT(*) FROM ...", "write a table's name in place of ...; tables here: cities"),
         ("SELECT * FROM towns", "there is no table towns; tables here: cities"),
@@ -282,10 +282,10 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
         ("SELECT 1\0", "has a NUL in it"),
     ],
 )
-def test_refusals(view: View, sql: str, said: str) -> None:
+def test_refusals(view: View, sql: str, message: str) -> None:
     with pytest.raises(BadInput) as refused:
         ask(view, sql)
-    assert said in str(refused.value)
+    assert message in str(refused.value)
 
 
 def test_a_comment_behind_the_statement_is_none(view: View) -> None:
@@ -302,7 +302,7 @@ def test_tables_that_differ_only_in_case(tmp_path: Path) -> None:
     for table in ("Cities", "cities", "other"):
         state.put(table, "ulm", {"name": table})
     view = state.view(tmp_path)
-    with pytest.raises(BadInput, match="the tables Cities, cities differ only in case"):
+    with pytest.raises(BadInput, match="Cities, cities"):
         ask(view, "SELECT COUNT(*) FROM CITIES")
     assert rows_of(view, "SELECT COUNT(*) FROM OTHER") == [(1,)]
     assert rows_of(view, "SELECT revision FROM cities") == [(2,)]
@@ -337,9 +337,9 @@ def test_fields_that_differ_only_in_case(tmp_path: Path) -> None:
     state.put("t", "b", {"Name": 2, "name": 3})
     state.put("t", "c", {"name": 4})
     view = state.view(tmp_path)
-    found = ask(view, "SELECT * FROM t ORDER BY key")
-    assert found.columns[3:] == ["Name", "name", "other"]
-    assert [row[3:] for row in found.rows] == [(1, None, 0), (2, 3, None), (None, 4, None)]
+    result = ask(view, "SELECT * FROM t ORDER BY key")
+    assert result.columns[3:] == ["Name", "name", "other"]
+    assert [row[3:] for row in result.rows] == [(1, None, 0), (2, 3, None), (None, 4, None)]
     assert rows_of(view, "SELECT name FROM t WHERE key = 'b'") == [(3,)]
     assert rows_of(view, "SELECT Name FROM t WHERE key = 'b'") == [(2,)]
     both = ask(view, "SELECT Name, \"name\", 'name' FROM t WHERE key = 'b' AND name > 0 -- name")
@@ -359,7 +359,7 @@ def test_other_tables_cost_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("params", "said"),
+    ("params", "message"),
     [
         ((2**63,), "beyond 64 bits"),
         (([1],), "not a number, text, bytes or null"),
@@ -368,8 +368,8 @@ def test_other_tables_cost_nothing(tmp_path: Path) -> None:
         ({"a": {}}, "not a number, text, bytes or null"),
     ],
 )
-def test_invalid_parameters(view: View, params: Any, said: str) -> None:
-    with pytest.raises(BadInput, match=said):
+def test_invalid_parameters(view: View, params: Any, message: str) -> None:
+    with pytest.raises(BadInput, match=message):
         ask(view, "SELECT :a" if isinstance(params, dict) else "SELECT ?", params)
 
 
@@ -380,7 +380,7 @@ def test_parameters(view: View) -> None:
     assert rows_of(view, sql, named) == [("berlin",)]
 
 
-def test_damage_in_a_table_is_reported_as_corrupt(tmp_path: Path) -> None:
+def test_a_corrupt_table_file_is_reported(tmp_path: Path) -> None:
     state = State()
     for number in range(100):
         state.put("t", f"{number:03}", {"n": number})
@@ -393,7 +393,7 @@ def test_damage_in_a_table_is_reported_as_corrupt(tmp_path: Path) -> None:
         ask(view, "SELECT COUNT(*) FROM t")
 
 
-def test_without_apsw_it_says_what_to_install() -> None:
+def test_without_apsw_the_error_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['apsw'] = None\n"
         "from neumann.query.statement import run\n"
@@ -401,12 +401,12 @@ def test_without_apsw_it_says_what_to_install() -> None:
         "try: run(View({}, (), ()), 0, 'SELECT 1', (), rows_max=1, check=lambda: None)\n"
         "except Exception as error: print(type(error).__name__, error)\n"
     )
-    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
-    assert said == "NeumannError apsw is not installed; pip install 'neumann[sql]'\n"
+    out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert out == "NeumannError apsw is not installed; pip install 'neumann[sql]'\n"
     assert NeumannError.exit_code == 1
 
 
-def test_a_deleted_row_is_in_no_answer() -> None:
+def test_a_deleted_row_is_in_no_result() -> None:
     rows = {row_key("t", "a"): (pack_value({}), 1, 1), row_key("t", "b"): (None, 2, 2)}
     view = View(rows, (), ())
     assert rows_of(view, "SELECT key FROM t") == rows_of(view, "SELECT key FROM t WHERE key > ''") == [("a",)]

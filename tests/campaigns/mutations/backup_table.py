@@ -96,7 +96,7 @@ BUGS = (
         "backup/upload.py",
         "ref in paths or path in marked:",
         "ref in paths:",
-        "backup/test_upload.py::test_a_table_that_was_found_damaged_is_brought_again",
+        "backup/test_upload.py::test_a_corrupt_table_file_is_uploaded_again",
     ),
     Bug(
         "cleanup after a killed writer deletes a backup that has its manifest",

@@ -1,1 +1,1 @@
-"""Exhaustive sweeps: each file at rest is damaged, and each call to a disk or backend fails."""
+"""Exhaustive sweeps: each file at rest is corrupted, and each call to a disk or backend fails."""

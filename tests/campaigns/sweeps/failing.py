@@ -109,6 +109,6 @@ def sweep(run, *, lasts=False):
             run(fault := Fault(number, lasts=lasts))
             assert fault.failed, "the run is not deterministic"
         except Exception as error:
-            place = traceback.extract_tb(error.__traceback__)[-1]
-            failures.append(f"{number}: {fault.failed}\n    {place.name}:{place.lineno} {error!r:.400}")
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            failures.append(f"{number}: {fault.failed}\n    {frame.name}:{frame.lineno} {error!r:.400}")
     assert not failures, f"{len(failures)} of {clean.calls} calls:\n" + "\n".join(failures)

@@ -28,7 +28,7 @@ BUCKETS = ("s3://memory/repo", "s3://memory/copy")
 
 
 class Site:
-    """A disk and two buckets, with a repository at `location` and room for a copy at `second`.
+    """A disk and two buckets, with a repository at `location` and space for a copy at `second`.
 
     `kind` is "directory", where the calls of the disk fail, or "bucket", where the requests do. Both may be
     "encrypted". "lost response" is a bucket whose writes take effect and then fail.

@@ -178,7 +178,7 @@ def is_file(disk, path):
     return not is_link(disk, path) and not disk.stat(path).is_directory
 
 
-def damaged(disks, path, fault):
+def with_fault(disks, path, fault):
     site = Site(disks)
     disk = site.tested.disk
     if fault == "empty":
@@ -219,9 +219,9 @@ def passes_verification(disk):
 
 
 def check(disks, path, fault):
-    site = damaged(disks, path, fault)
+    site = with_fault(disks, path, fault)
     if passes_verification(site.tested.disk):
-        alone = damaged(disks, path, fault)
+        alone = with_fault(disks, path, fault)
         assert alone.run(alone.opens_alone()), "verify-checksums passes, and the node does not start"
 
     async def script():
@@ -234,7 +234,7 @@ def check(disks, path, fault):
         return False
 
     if not site.run(script()) and len(disks) == 1:
-        check_commands(damaged(disks, path, fault), path, fault)
+        check_commands(with_fault(disks, path, fault), path, fault)
 
 
 def check_commands(site, path, fault):

@@ -153,8 +153,8 @@ def test_verification(site):
 
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
 @pytest.mark.parametrize("lost", ["first segment", "end of the log", "table"])
-def test_verification_of_a_damaged_repository(site, lost):
-    def damage(env, repository):
+def test_verification_of_a_corrupt_repository(site, lost):
+    def corrupt(env, repository):
         log = [name for name in repository.backend.list("wal") if ".wal" in name]
         if lost == "table":
             newest = repository.backups()[0]
@@ -169,7 +169,7 @@ def test_verification_of_a_damaged_repository(site, lost):
     def findings(report):
         return {problem.message for problem in report.problems}
 
-    site.run(damage)
+    site.run(corrupt)
     wanted = findings(site.fork().run(check(verify.CHECKSUMS)))
     assert wanted
 
