@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import lz4.frame
 
@@ -106,9 +107,7 @@ class EncryptedBackend(Backend):
     def upload(self, key: str) -> Upload:
         assert not self._is_compressed(key), "the log is written in one piece"
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return _EncryptedUpload(
-            self._storage.upload(self._stored(key)), sealer, lambda file: self._reader(key, file)
-        )
+        return _SealedUpload(self._storage.upload(self._stored(key)), sealer, partial(self._reader, key))
 
     def link(self, source: str, key: str) -> None:
         assert self._identity(source) == self._identity(key)
@@ -207,7 +206,7 @@ class _Sealer:
         return self._header + sealed if self._count == 1 else sealed
 
 
-class _EncryptedUpload:
+class _SealedUpload:
     def __init__(self, upload: Upload, sealer: _Sealer, reader: Callable[[ReadableFile], ReadableFile]):
         self._upload = upload
         self._sealer = sealer

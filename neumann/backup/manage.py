@@ -81,28 +81,28 @@ def delete(
 
 
 def _refusals(
-    repository: RepositoryFiles, current: Inventory, catalog: Catalog, backup: Backup, now_ns: int
+    repository: RepositoryFiles, stored: Inventory, catalog: Catalog, backup: Backup, now_ns: int
 ) -> dict[str, str]:
-    name, contents = inventory.name_of(repository, backup), current.contents
+    name, contents = inventory.name_of(repository, backup), stored.contents
     reasons = {}
     if any(item.name == name and item.pinned_until_ns > now_ns for item in contents.backups):
         reasons["pinned"] = "it is pinned"
     verified = policy.own_verified(contents) or [item for item in contents.backups if item.verified]
     if [item.name for item in verified] == [name]:
         reasons["last_verified"] = "it is the last verified backup"
-    if (window := _lost_window(repository, current, catalog, name)) is not None:
+    if (window := _lost_window(repository, stored, catalog, name)) is not None:
         reasons["only_base"] = f"it is the only base of the restorable window {window}"
     return reasons
 
 
 def _lost_window(
-    repository: RepositoryFiles, current: Inventory, catalog: Catalog, name: str
+    repository: RepositoryFiles, stored: Inventory, catalog: Catalog, name: str
 ) -> Window | None:
     """A stretch of log that can be replayed from the backup `name`, and not all of it from the others."""
-    usable = {item.name for item in current.contents.backups if item.complete and not item.failed}
+    usable = {item.name for item in stored.contents.backups if item.complete and not item.failed}
     bases = {
         path: Snapshot(backup.manifest, backup.published.path, "snapshot")
-        for backup in current.backups
+        for backup in stored.backups
         if backup.manifest is not None and (path := inventory.name_of(repository, backup)) in usable
     }
     if (own := bases.pop(name, None)) is None:

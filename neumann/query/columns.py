@@ -113,25 +113,23 @@ def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt
 def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
     """The field of every column, in the order of their first rows. Reads the whole table."""
     known: set[str] = set()
-    by_fold: dict[str, dict[str, None]] = {}
+    seen: dict[str, dict[str, None]] = {}
     together: set[str] = set()
     for rows in _runs(view, table, check, 4):
         for packed in rows.values:
             fields = fields_of(packed)
-            if known.issuperset(fields) and len(known) == len(by_fold):
+            if known.issuperset(fields) and len(known) == len(seen):
                 continue
             known.update(fields)
             folds: set[str] = set()
             for field in fields:
                 if "\0" not in field:  # no statement can name it
-                    by_fold.setdefault(fold_of(field), {})[field] = None
+                    seen.setdefault(fold_of(field), {})[field] = None
                     if fold_of(field) in folds:
                         together.add(fold_of(field))
                     folds.add(fold_of(field))
     columns = [
-        field
-        for one, fields in by_fold.items()
-        for field in (fields if one in together else islice(fields, 1))
+        field for one, fields in seen.items() for field in (fields if one in together else islice(fields, 1))
     ]
     if len(columns) > COLUMNS_MAX:
         raise BadInput(

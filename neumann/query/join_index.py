@@ -83,9 +83,7 @@ class JoinIndex:
 
     def find(self, view: View, cells: Sequence[Any], low: str, high: str, reverse: bool) -> Iterator[Columns]:
         """The candidates in [low, high), in the order of their keys."""
-        matches: Any = self._database().execute(
-            self._select + (" DESC" if reverse else ""), (*cells, low, high)
-        )
-        for address, value, revision, time_ns in matches:
+        hits: Any = self._database().execute(self._select + (" DESC" if reverse else ""), (*cells, low, high))
+        for address, value, revision, time_ns in hits:
             version = view.get(address) if value is None else None
             yield Columns((address,), (version[0] if version else value,), (revision,), (time_ns,))

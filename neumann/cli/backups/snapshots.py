@@ -44,10 +44,8 @@ def _list_text(snapshots: list[dict[str, Any]]) -> str:
     if not snapshots:
         return "no snapshots"
     columns = ("id", "index", "time", "bytes", "complete")
-    text = output.table(columns, [[snapshot[column] for column in columns] for snapshot in snapshots])
-    corruption = [
-        f"{snapshot['id']}: {snapshot['damage']}" for snapshot in snapshots if snapshot.get("damage")
-    ]
+    text = output.table(columns, [[row[column] for column in columns] for row in snapshots])
+    corruption = [f"{row['id']}: {row['damage']}" for row in snapshots if row.get("damage")]
     return "\n".join([text, *corruption])
 
 
