@@ -142,7 +142,6 @@ class Backend(ABC):
         return ReadAhead(RemoteFile(self, key, entry.size))
 
     def read_link(self, key: str) -> str:
-        """The target of a symbolic link."""
         raise OSError(errno.EINVAL, "not a symbolic link", self.path(key))
 
     def cold_error(self, keys: Iterable[str]) -> ColdObject:
@@ -247,7 +246,6 @@ class Backend(ABC):
 
 
 def missing(path: str) -> FileNotFoundError:
-    """The error for an object that does not exist."""
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
 
@@ -261,7 +259,6 @@ class ConcurrentWriter(Unavailable):
 
 
 def concurrent_writer(path: str) -> ConcurrentWriter:
-    """The error for such a write."""
     return ConcurrentWriter(f"another process is writing {path}", remedy="try again")
 
 

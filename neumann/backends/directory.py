@@ -282,6 +282,5 @@ class _FileUpload:
 
 
 def as_entry(stat: FileStat) -> Entry:
-    """The entry for the result of a stat call."""
     version = f"{stat.inode}-{stat.modified_ns}" if stat.modified_ns else ""
     return Entry(stat.size_bytes, stat.kind, version=version, links=stat.links)

@@ -44,7 +44,6 @@ class Sftp:
         self._exchange([(_INIT, b"")], first_id=3)  # the version takes the position of the id
 
     def stat(self, path: str, *, follow: bool = True) -> FileStat:
-        """The size and kind of a file."""
         (attributes,) = self._call(path, [(_STAT if follow else _LSTAT, _name(path))])
         _, size, _, _, mode = _ATTRIBUTES.unpack_from(attributes)
         return FileStat(size, 1, 0, KINDS[stat.filemode(mode)[0]], 0)

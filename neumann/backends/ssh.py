@@ -179,7 +179,6 @@ class _Shell:
         return lines[-1] if lines else "the connection was lost"
 
     def close(self) -> None:
-        """End the connection."""
         self._process.kill()
         self._process.wait()
         for stream in (self._process.stdin, self._process.stdout, self._stderr):

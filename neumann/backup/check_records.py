@@ -42,7 +42,6 @@ class Check(NamedTuple):
 
 
 def write_check(repository: RepositoryFiles, check: Check) -> None:
-    """Record a check."""
     repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
 
 

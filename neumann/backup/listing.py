@@ -205,7 +205,6 @@ def expiry_json(expiry: Expiry) -> dict[str, Any]:
 
 
 def pin_json(pin: Pin | None) -> dict[str, str | None] | None:
-    """The field `pinned`."""
     return None if pin is None else {"until": _time(pin.until_ns, 0)}
 
 

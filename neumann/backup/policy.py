@@ -128,7 +128,6 @@ class Plan(NamedTuple):
 
 
 def plan(contents: Contents, keep: Keep) -> Plan:
-    """What stays and what goes."""
     newest_first = sorted(contents.backups, key=_age, reverse=True)
     verified = own_verified(contents)
     if not verified:

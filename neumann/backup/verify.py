@@ -76,7 +76,6 @@ class Scope(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The kind of its record."""
         return {"": READ, "backup": RESTORE, "drill": DRILL}[self.restore]
 
 

@@ -53,12 +53,10 @@ def column_of(field: str) -> str:
 
 @lru_cache(maxsize=4096)
 def fold_of(field: str) -> str:
-    """The fold of a field's column."""
     return fold(column_of(field))
 
 
 def fields_of(packed: bytes | None) -> dict[str, Any]:
-    """The fields of a row's value."""
     assert packed is not None, "a view shows no tombstones"
     value = unpack_value(packed)
     if type(value) is dict and _ONLY_TEXT.issuperset(map(type, value)):

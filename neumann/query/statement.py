@@ -292,7 +292,6 @@ class _Database:
 
     @contextmanager
     def connect(self, engine: Any) -> Iterator[apsw.Connection]:
-        """The connection for the statement."""
         connection: apsw.Connection = engine.Connection(":memory:")
         connection.limit(engine.SQLITE_LIMIT_LENGTH, _CELL_BYTES_MAX)
         connection.config(engine.SQLITE_DBCONFIG_DQS_DML, 0)  # "x" is a name and never a text

@@ -159,7 +159,6 @@ class VirtualTable:
             self.watched -= self.hidden
 
     def Open(self) -> Cursor:
-        """A cursor for one reading of the table."""
         return Cursor(self)
 
     def Disconnect(self) -> None:
@@ -228,7 +227,6 @@ class Cursor:
         self.Next()
 
     def Next(self) -> None:
-        """Move on by one row."""
         self._fields = self._by_fold = None
         self._position = next(self._positions, -1)
         if self._position < 0:
@@ -239,11 +237,9 @@ class Cursor:
             self._position = next(self._positions, -1)
 
     def Eof(self) -> bool:
-        """Whether there are no more rows."""
         return self._position < 0
 
     def Column(self, number: int) -> SqlValue:
-        """A cell of the current row."""
         if number >= _FIRST_FIELD:
             return cell(self._field(number - _FIRST_FIELD))
         if number == _KEY:
@@ -278,7 +274,6 @@ class Cursor:
         return self._by_fold.get(self._table.folds[number])
 
     def Close(self) -> None:
-        """Release the rows."""
         self._runs, self._rows = iter(()), NO_ROWS
 
 

@@ -223,7 +223,6 @@ class _RecordFile(NamedTuple):
     decode_slot: Callable[[bytes, int, str], tuple[int, Any]] | None = None
 
     def read(self, disk: Disk, path: str, entries: bool) -> Inspection:
-        """The Reader of such a file."""
         data = read_file(disk, path)
         decoded = self.decode(data, path)
         if self.decode_slot is None:

@@ -73,7 +73,6 @@ class Scope:
     bytes: int = 0
 
     def add(self, size: int, entries: int = 0) -> None:
-        """Count one more file."""
         self.files += 1
         self.entries += entries
         self.bytes += size
