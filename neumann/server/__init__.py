@@ -1,30 +1,21 @@
 """A running node serves MessagePack-RPC and HTTP.
 
-running.py    starts and stops a node with its servers
+running.py            starts and stops a node with its servers
+listener.py           a port that accepts plaintext and TLS
+access.py, tokens.py  authentication and roles on both ports
+audit.py              the log of admin operations and denied requests
+rpc.py                RPC connections of clients and peers
+write_batching.py     submits the single writes of many RPC connections together
 
-access.py     authentication and roles on both ports
-audit.py      the log of admin operations and denied requests
+The HTTP server:
 
-These files serve MessagePack-RPC:
+admin.py              starts it, and serves /health
+http_fast_path.py     simple requests, without aiohttp; http_aiohttp.py handles all others
+dispatch.py           checks, routes and counts each request; origin.py denies cross-origin ones
+routes.py             how a route declares its inputs and response
+request.py, http.py   requests; responses, errors and counters
+connections.py        which connection is closed to admit a new one
 
-rpc.py        connections of clients and peers
-gathered.py   the single writes of many connections, as one run
-
-These serve HTTP:
-
-admin.py      the HTTP server itself, and /health
-operations.py  /admin: a route for each operation of node/admin.py
-snapshots.py  the files of published snapshots
-kv.py         /kv: rows
-query.py      /query: SQL
-metrics.py    /metrics
-reload.py     POST /admin/reload and SIGHUP: a changed configuration
-routes.py     how a route declares its inputs and response
-openapi.py    /openapi.json, made from these declarations
-dispatch.py   what happens to each HTTP request: counted, checked, answered
-quick.py      plain requests, read and answered without aiohttp
-general.py    all others
-request.py    what a handler gets
-http.py       responses, errors and counters
-connections.py  which HTTP connection ends for a new one
+Its routes are in kv.py, events.py, query.py, operations.py, snapshots.py, backups.py, reload.py, metrics.py,
+openapi.py and page.py (the web console, from console/).
 """

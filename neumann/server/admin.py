@@ -23,9 +23,9 @@ from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
-from neumann.server.http import HttpCounters, Response, answer
-from neumann.server.http_aiohttp import General
-from neumann.server.http_fast_path import QuickServer
+from neumann.server.http import HttpCounters, Response, json_response
+from neumann.server.http_aiohttp import AiohttpHandler
+from neumann.server.http_fast_path import FastPathServer
 from neumann.server.kv import KvRoutes
 from neumann.server.listener import Listener
 from neumann.server.metrics import metrics_text
@@ -61,18 +61,18 @@ class AdminRoutes:
         failures = self._reload.access.tls.failures()
         body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
         if serves:
-            return answer(body)
+            return json_response(body)
         if failures:
             reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
-        return answer(body, status=503, headers={"Retry-After": "1"})
+        return json_response(body, status=503, headers={"Retry-After": "1"})
 
     @route("GET", "/health/live", "anybody")
     async def get_live(self, request: Request, inputs: Inputs) -> Response:
         """200 while the process runs and its event loop turns."""
-        return answer({"live": True})
+        return json_response({"live": True})
 
-    @route("GET", "/metrics", "metrics", answers=PLAIN)
+    @route("GET", "/metrics", "metrics", returns=PLAIN)
     async def get_metrics(self, request: Request, inputs: Inputs) -> Response:
         """All metrics, in the text format of Prometheus."""
         text = metrics_text(self._node.gauges() | self._reload.access.gauges(), self._counters)
@@ -86,7 +86,7 @@ class AdminRoutes:
     @route("POST", "/admin/reload", "operate", query=[_TIMEOUT], body=[_TIMEOUT])
     async def post_reload(self, request: Request, inputs: Inputs) -> Response:
         """Read the configuration again; the response lists what has changed and what needs a restart."""
-        return answer(await within(inputs["timeout_s"], self._reload.run()))
+        return json_response(await within(inputs["timeout_s"], self._reload.run()))
 
 
 HANDLERS = (KvRoutes, QueryRoutes, AdminRoutes, OperationRoutes, BackupRoutes, SnapshotRoutes, PageRoutes)
@@ -128,23 +128,23 @@ async def serve(
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
     routes, limits = Routes(*owners), Connections(config.limits.connections_max)
     dispatch = Dispatch(node, Access() if is_local else reload.access, routes, counters, limits)
-    general = web.Server(
-        General(dispatch).handle,
+    fallback = web.Server(
+        AiohttpHandler(dispatch).handle,
         access_log=None,
         keepalive_timeout=connections.IDLE_S,
         max_line_size=_LINE_BYTES_MAX,
     )
-    runner = web.ServerRunner(general, shutdown_timeout=_CLOSE_S)
+    runner = web.ServerRunner(fallback, shutdown_timeout=_CLOSE_S)
     await runner.setup()
-    quick = QuickServer(dispatch, limits, general)
+    fast_path = FastPathServer(dispatch, limits, fallback)
     listener = Listener(
-        quick.accept,
+        fast_path.accept,
         reload.access.tls,
         config.limits.connections_max,
         partial(reload.access.handshake_failed, "http"),
     )
     ends = (
-        partial(quick.close, _CLOSE_S),
+        partial(fast_path.close, _CLOSE_S),
         runner.cleanup,
         query.close,
         admin.close,

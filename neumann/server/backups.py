@@ -7,7 +7,7 @@ from typing import Any
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.protection.listings import Listings
-from neumann.server.http import Response, answer
+from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route
 
@@ -29,4 +29,4 @@ class BackupRoutes:
     @route("GET", "/admin/backups", "metrics")
     async def get_backups(self, request: Request, inputs: Inputs) -> Response:
         """The output of neumann-admin backup-list. In a large repository, the log may be an hour old."""
-        return answer(await self._listings.read() if self._node.config.backup.repo else NOTHING)
+        return json_response(await self._listings.read() if self._node.config.backup.repo else NOTHING)

@@ -55,7 +55,7 @@ class Connections:
         self._last_used[connection] = _BUSY
 
     def end(self, connection: Connection) -> None:
-        """The request is answered."""
+        """The request has been handled."""
         self._last_used[connection] = asyncio.get_running_loop().time()
 
     def idle_s(self, connection: Connection) -> float:

@@ -1,4 +1,4 @@
-"""What happens to each HTTP request, on either path (general.py, quick.py).
+"""What happens to each HTTP request, on either path (http_aiohttp.py, http_fast_path.py).
 
 From the outside in: count, turn errors into responses, check the origin and who calls, run the handler.
 """
@@ -16,7 +16,7 @@ from neumann.server.audit import log_call
 from neumann.server.connections import Connections
 from neumann.server.http import HttpCounters, error_response
 from neumann.server.origin import check_origin, host_names
-from neumann.server.request import InParts, Request
+from neumann.server.request import NeedsStreaming, Request
 from neumann.server.routes import Reply, Route, Routes
 
 GUARDING_HEADERS = {
@@ -54,11 +54,11 @@ class Dispatch:
         """For the header Date."""
         return self._clock.wall_ns() // NS_PER_S
 
-    async def answer(self, request: Request) -> Reply:
-        """Handle one request, whatever happens. Raises only InParts."""
+    async def handle(self, request: Request) -> Reply:
+        """Handle one request, whatever happens. Raises only NeedsStreaming."""
         started_ns = self._clock.monotonic_ns()
         method = "GET" if request.method == "HEAD" else request.method
-        methods, placed = self._routes.find(request.path)
+        methods, path_values = self._routes.find(request.path)
         route, owner = methods.get(method, (None, None))
         self._connections.begin(request.connection)
         is_logged = method != "GET" and route is not None and route.path.startswith("/admin/")
@@ -77,14 +77,14 @@ class Dispatch:
                 reply = _no_route(request, sorted(methods))
             else:
                 self._in_flight[request] = route
-                reply = await route.answer(owner, request, placed, self._node.config.limits)
+                reply = await route.handle(owner, request, path_values, self._node.config.limits)
         except Unauthorized as error:
             is_logged, target = False, route.plain_path if route is not None else _NOWHERE
             self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")
             reply = error_response(error)
         except NeumannError as error:
             reply = error_response(error)
-        except InParts:
+        except NeedsStreaming:
             raise
         except Exception as error:
             _log.exception("%s %s failed", request.method, request.path)
@@ -142,7 +142,7 @@ def _no_route(request: Request, allowed: list[str]) -> Reply:
     error = BadInput(
         f"{request.method} {request.path}: {problem}", remedy="GET /openapi.json lists the routes"
     )
-    found = error_response(error, 405 if allowed else 404)
+    response = error_response(error, 405 if allowed else 404)
     if allowed:
-        found.headers["Allow"] = ", ".join(allowed)
-    return found
+        response.headers["Allow"] = ", ".join(allowed)
+    return response

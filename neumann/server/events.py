@@ -24,7 +24,7 @@ from neumann.format import values
 from neumann.format.times import time_text
 from neumann.node.node import Node
 from neumann.replica.changes import PackedChange
-from neumann.server.request import GeneralRequest
+from neumann.server.request import AiohttpRequest
 
 _HEADERS = {
     "Content-Type": "text/event-stream",
@@ -41,7 +41,7 @@ _SHARED_MAX, _SHARED_BYTES_MAX = 2048, 2048
 
 
 async def stream_changes(
-    node: Node, request: GeneralRequest, table: str, prefix: str, since: int | None
+    node: Node, request: AiohttpRequest, table: str, prefix: str, since: int | None
 ) -> web.StreamResponse:
     """Stream events until the client disconnects. An error before the first one is an ordinary response."""
     last = request.headers.get("Last-Event-ID", "")

@@ -26,7 +26,7 @@ class HttpCounters:
         self.seconds: dict[str, Histogram] = {}
 
     def count(self, route: str, status: int, elapsed_ns: int) -> None:
-        """Count one answered request."""
+        """Count one completed request."""
         self.requests[route, status] = self.requests.get((route, status), 0) + 1
         if route not in self.seconds:
             self.seconds[route] = Histogram()
@@ -53,7 +53,7 @@ class Response:
             raise ValueError(f"a value with a line break would be another header: {self.headers}")
 
 
-def answer(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+def json_response(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
     """A JSON response. It ends in a newline, for people with curl."""
     data = (_to_json(body) + "\n").encode(errors="backslashreplace")
     return Response(data, status=status, headers=headers)
@@ -68,4 +68,4 @@ def error_response(error: NeumannError, status: int | None = None) -> Response:
     headers = {"Retry-After": str(_RETRY_AFTER_S)} if status in (429, 503) else {}
     if status == Unauthorized.http_status:
         headers["WWW-Authenticate"] = "Bearer"
-    return answer(body, status=status, headers=headers)
+    return json_response(body, status=status, headers=headers)

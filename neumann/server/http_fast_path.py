@@ -2,8 +2,8 @@
 
 A plain request arrived in one piece, and its headers say nothing about the connection or how the body is
 sent. Programs send such requests again and again. Any other one goes to aiohttp with its connection, which
-stays there (general.py). Both paths call the same function for each request (dispatch.py) and send the same
-bytes; a test compares them.
+stays there (http_aiohttp.py). Both paths call the same function for each request (dispatch.py) and send the
+same bytes; a test compares them.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from neumann.server import connections
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
 from neumann.server.http import Response
-from neumann.server.request import InParts, Request
+from neumann.server.request import NeedsStreaming, Request
 
-_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[\w/.~!$&'()*+,;=:@%?-]*) HTTP/1\.1\r\n", re.ASCII)
+_REQUEST_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[\w/.~!$&'()*+,;=:@%?-]*) HTTP/1\.1\r\n", re.ASCII)
 _FIELD = re.compile(rb"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
 _NOT_PLAIN = frozenset(
     {"transfer-encoding", "content-encoding", "expect", "upgrade", "te", "trailer"}
@@ -62,48 +62,48 @@ def _read_head(lines: bytes) -> _Head | None:
     return _Head(CIMultiDictProxy(headers), int(length))
 
 
-class QuickServer:
-    """Makes the connections of a server. `general` is aiohttp's server."""
+class FastPathServer:
+    """Makes the connections of a server. `fallback` is aiohttp's server."""
 
-    def __init__(self, dispatch: Dispatch, limits: Connections, general: web.Server) -> None:
+    def __init__(self, dispatch: Dispatch, limits: Connections, fallback: web.Server) -> None:
         self.dispatch = dispatch
         self.limits = limits
-        self.general = general
-        self.living: set[QuickConnection] = set()
+        self.fallback = fallback
+        self.open_connections: set[FastPathConnection] = set()
         self._common_lines = _lines(dispatch.common_headers)
 
-    def serialize(self, answer: Response) -> bytes:
+    def serialize(self, response: Response) -> bytes:
         """The bytes that aiohttp would send."""
         common = self.dispatch.common_headers
-        if common.keys().isdisjoint(answer.headers):
-            lines = self._common_lines + _lines(answer.headers)
+        if common.keys().isdisjoint(response.headers):
+            lines = self._common_lines + _lines(response.headers)
         else:
-            lines = _lines(common | answer.headers)
-        length = "" if answer.status == _NOT_MODIFIED else f"Content-Length: {len(answer.body)}\r\n"
+            lines = _lines(common | response.headers)
+        length = "" if response.status == _NOT_MODIFIED else f"Content-Length: {len(response.body)}\r\n"
         end = _last_lines(self.dispatch.now_s())
-        return f"HTTP/1.1 {_STATUSES[answer.status]}\r\n{lines}{length}{end}".encode() + answer.body
+        return f"HTTP/1.1 {_STATUSES[response.status]}\r\n{lines}{length}{end}".encode() + response.body
 
     def accept(self) -> asyncio.BaseProtocol:
         """The protocol of a new connection."""
         return self.limits.admit(self._make)
 
     def _make(self) -> asyncio.BaseProtocol:
-        return QuickConnection(self)
+        return FastPathConnection(self)
 
     async def close(self, timeout_s: float) -> None:
         """End all connections. Requests in progress get this time to end."""
-        if tasks := [one.task for one in self.living if one.task is not None]:
+        if tasks := [one.task for one in self.open_connections if one.task is not None]:
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
                 task.cancel()
-        for one in list(self.living):
+        for one in list(self.open_connections):
             one.force_close()
 
 
-class QuickConnection(asyncio.Protocol):
+class FastPathConnection(asyncio.Protocol):
     """One connection, until a request comes that is not plain."""
 
-    def __init__(self, server: QuickServer) -> None:
+    def __init__(self, server: FastPathServer) -> None:
         self.transport: asyncio.Transport | None = None
         self.task: asyncio.Task[None] | None = None
         self._server = server
@@ -119,13 +119,13 @@ class QuickConnection(asyncio.Protocol):
             if self.transport is not None:
                 self.transport.pause_reading()
         elif (request := self._plain(data)) is not None:
-            self.task = asyncio.get_running_loop().create_task(self._answer(request, data))
+            self.task = asyncio.get_running_loop().create_task(self._respond(request, data))
         else:
             self._hand_over(data)
 
     def _plain(self, data: bytes) -> Request | None:
         """The request that these bytes are; None if it is not plain."""
-        line = _LINE.match(data)
+        line = _REQUEST_LINE.match(data)
         if line is None:
             return None
         begin, end = line.end(), data.find(b"\r\n\r\n", 0, _HEAD_BYTES_MAX)
@@ -135,16 +135,16 @@ class QuickConnection(asyncio.Protocol):
         method, target = line.groups()
         return Request(method.decode(), target.decode(), head.headers, self, data[end + 4 :])
 
-    async def _answer(self, request: Request, data: bytes) -> None:
+    async def _respond(self, request: Request, data: bytes) -> None:
         dispatch = self._server.dispatch
         try:
-            answer = cast(Response, await dispatch.answer(request))
-        except InParts:
+            response = cast(Response, await dispatch.handle(request))
+        except NeedsStreaming:
             self.task = None
             self._hand_over(data + self._later)
             return
         if self.transport is not None:
-            self.transport.write(self._server.serialize(answer))
+            self.transport.write(self._server.serialize(response))
         if self._unread is not None:
             await self._unread
         self.task = None
@@ -157,7 +157,7 @@ class QuickConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._server.living.add(self)
+        self._server.open_connections.add(self)
         self._server.limits.opened(self)
         self._idle = asyncio.get_running_loop().call_later(connections.IDLE_S, self._end_if_idle)
 
@@ -190,7 +190,7 @@ class QuickConnection(asyncio.Protocol):
 
     def _leave(self) -> None:
         self.transport = None
-        self._server.living.discard(self)
+        self._server.open_connections.discard(self)
         if self._idle is not None:
             self._idle.cancel()
 
@@ -200,11 +200,11 @@ class QuickConnection(asyncio.Protocol):
         if transport is None:
             return
         self._leave()
-        general = self._server.general()
-        self._server.limits.opened(general)
-        transport.set_protocol(general)
-        general.connection_made(transport)
-        general.data_received(data)
+        protocol = self._server.fallback()
+        self._server.limits.opened(protocol)
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        protocol.data_received(data)
         transport.resume_reading()
 
 

@@ -33,7 +33,7 @@ from neumann.machine.outcome import index_of
 from neumann.node.inputs import Array, Flag, Input, Inputs, Integer, Schema, Seconds, Text, timeout
 from neumann.node.node import Node
 from neumann.server.events import stream_changes
-from neumann.server.http import Response, answer
+from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import EVENTS, VALUE, Header, Reply, route
 
@@ -101,9 +101,9 @@ class KvRoutes:
     async def get_tables(self, request: Request, inputs: Inputs) -> Response:
         """Names of the tables that hold a row."""
         tables = await self._node.tables(stale=inputs["stale"])
-        return answer({"tables": tables}, headers=self._index_header())
+        return json_response({"tables": tables}, headers=self._index_header())
 
-    @route("GET", _ROW, "read", query=[_STALE], headers=[_KNOWN], answers=VALUE, statuses=[200, 304])
+    @route("GET", _ROW, "read", query=[_STALE], headers=[_KNOWN], returns=VALUE, statuses=[200, 304])
     async def get_row(self, request: Request, inputs: Inputs) -> Response:
         """The value of a row; 404 if the row does not exist."""
         table, key = inputs["table"], inputs["key"]
@@ -118,7 +118,7 @@ class KvRoutes:
         known = request.headers.get("If-None-Match")
         if known and (known.strip() == "*" or revision in map(_revision_of, known.split(","))):
             return Response(status=304, headers=headers)
-        return answer(values.to_json(packed), headers=headers)
+        return json_response(values.to_json(packed), headers=headers)
 
     @route(
         "GET",
@@ -140,8 +140,8 @@ class KvRoutes:
         """One page of a scan. With ?watch=true changes as they happen: server-sent events, from `since`
         on."""
         if inputs["watch"]:
-            asked = inputs["table"], inputs["prefix"], inputs["since"]
-            return await stream_changes(self._node, request.in_parts(), *asked)
+            selection = inputs["table"], inputs["prefix"], inputs["since"]
+            return await stream_changes(self._node, request.streaming(), *selection)
         reverse, start, stop = inputs["reverse"], inputs["start"], inputs["stop"]
         if cursor := inputs["cursor"]:
             start, stop = (start, cursor) if reverse else (cursor, stop)
@@ -158,7 +158,7 @@ class KvRoutes:
             {"key": key, "value": values.to_json(packed), "revision": revision, "time": time_text(time_ns)}
             for key, packed, revision, time_ns in rows
         ]
-        return answer({"rows": listed, "cursor": cursor or None}, headers=self._index_header())
+        return json_response({"rows": listed, "cursor": cursor or None}, headers=self._index_header())
 
     @route(
         "PUT",
@@ -240,7 +240,7 @@ class KvRoutes:
 
     def _index_header(self, revision: int = 0) -> dict[str, str]:
         """The index that this node has applied, or `revision` if that is newer: the leader may have
-        answered."""
+        served the read."""
         return {"X-Neumann-Index": str(max(self._node.applied_index, revision))}
 
 
@@ -261,8 +261,8 @@ def _condition_of(request: Request) -> _Condition:
 
 
 def _revision_of(etag: str) -> int | None:
-    found = _ETAG.fullmatch(etag.strip())
-    return int(found[1]) if found else None
+    match = _ETAG.fullmatch(etag.strip())
+    return int(match[1]) if match else None
 
 
 def _header(request: Request, name: str) -> str | None:

@@ -48,9 +48,9 @@ class Listener:
         """Bind to all addresses of the name, and listen. OSError if that is not possible."""
         host, port = split_address(address)
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         try:
-            for family, target in dict.fromkeys((family, target) for family, *_, target in found):
+            for family, target in dict.fromkeys((family, target) for family, *_, target in resolved):
                 self._sockets.append(socket.create_server(target, family=family, backlog=_BACKLOG))
         except OSError:
             self.close()

@@ -123,7 +123,7 @@ METRICS: dict[str, Spec] = {
 
 
 def metrics_text(gauges: Mapping[str, Any], http: HttpCounters) -> bytes:
-    """The whole page."""
+    """All metrics, in Prometheus's text format."""
     own = dict(gauges)
     own["build_info"] = {__version__: 1}
     own["http_requests_total"] = {(route, str(code)): n for (route, code), n in http.requests.items()}

@@ -1,4 +1,4 @@
-"""GET /openapi.json: the routes as an OpenAPI 3.1 document, made from their declarations (routes.py).
+"""GET /openapi.json: the routes as an OpenAPI 3.1 document, generated from their declarations (routes.py).
 
 It is the same for every node and configuration of a release. It leaves open what no declaration says: the
 keys of a response, and which errors a route can return besides those that all routes share.
@@ -35,7 +35,7 @@ def document(routes: Iterable[Route]) -> bytes:
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.plain_path, {})[route.method.lower()] = _operation(route)
-    whole = {
+    spec = {
         "openapi": "3.1.0",
         "info": {"title": "neumann", "version": __version__, "description": _ABOUT},
         "servers": [{"url": "/"}],
@@ -47,7 +47,7 @@ def document(routes: Iterable[Route]) -> bytes:
             "responses": dict(_shared_responses()),
         },
     }
-    return (json.dumps(whole, indent=1) + "\n").encode()
+    return (json.dumps(spec, indent=1) + "\n").encode()
 
 
 _TOKEN = {
@@ -58,7 +58,7 @@ _TOKEN = {
 
 
 def _operation(route: Route) -> dict[str, Any]:
-    found: dict[str, Any] = {
+    operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": route.text,
         "parameters": list(_parameters(route)),
@@ -66,10 +66,10 @@ def _operation(route: Route) -> dict[str, Any]:
     }
     if route.body:
         schema, needed = _body(route)
-        found["requestBody"] = {"required": needed, "content": {"application/json": {"schema": schema}}}
+        operation["requestBody"] = {"required": needed, "content": {"application/json": {"schema": schema}}}
     if route.role == ANYBODY:
-        found["security"] = []
-    return found
+        operation["security"] = []
+    return operation
 
 
 def _parameters(route: Route) -> Iterator[dict[str, Any]]:
@@ -107,7 +107,7 @@ def _key(of_body: Input) -> Schema:
 
 
 def _responses_of(route: Route) -> Iterator[tuple[str, dict[str, Any]]]:
-    content = {route.answers.content_type: {"schema": route.answers.schema}}
+    content = {route.returns.content_type: {"schema": route.returns.schema}}
     for status in route.statuses:
         yield str(status), {"description": _SUCCESS[status], "content": content}
     shared: list[type[NeumannError]] = [BadInput]

@@ -7,7 +7,7 @@ from functools import wraps
 from neumann.node.admin import OPERATIONS, Operation
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
-from neumann.server.http import Response, answer
+from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import Route, route
 
@@ -20,7 +20,7 @@ def _route(operation: Operation) -> Route:
     @wraps(declared, assigned=("__name__", "__doc__"))
     async def handle(owner: OperationRoutes, request: Request, inputs: Inputs) -> Response:
         result = await owner.node.admin.run(operation.name, **inputs)
-        return answer(result, status=202 if operation.background and not inputs.get("wait") else 200)
+        return json_response(result, status=202 if operation.background and not inputs.get("wait") else 200)
 
     body = [each for each in operation.inputs if f"{{{each.name}}}" not in path]
     query = [*operation.query, *(each for each in body if each.name == "timeout_s")]

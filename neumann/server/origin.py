@@ -1,6 +1,6 @@
 """Refuses what a page of another origin makes a browser send.
 
-A browser sends a node whatever any page asks for, also to loopback, and writes need no response. But it says
+A browser sends a node whatever any page requests, also to loopback, and writes need no response. But it says
 where a request comes from, in headers that pages can't change. Programs and curl don't send them. The content
 type says nothing: `curl -d` sends the one of a form.
 
@@ -25,7 +25,7 @@ def check_origin(method: str, headers: Mapping[str, str], names: Collection[str]
     """Forbidden for a request of another origin. A link from there may still open a page.
 
     `names` are the host names of the cluster. A page on another domain can make its name resolve to this
-    machine (DNS rebinding), and is of the same origin then. None if a token is asked for, which no such page
+    machine (DNS rebinding), and is of the same origin then. None if a token is required, which no such page
     has.
     """
     site, origin, host = headers.get("Sec-Fetch-Site"), headers.get("Origin"), headers.get("Host", "").lower()

@@ -31,7 +31,7 @@ class PageRoutes:
             "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         )
 
-    @route("GET", "/", "anybody", answers=HTML)
+    @route("GET", "/", "anybody", returns=HTML)
     async def get_page(self, request: Request, inputs: Inputs) -> Response:
         """The web console: status, recovery timeline, backups and a read-only view of the data."""
         headers = {"Content-Security-Policy": self._policy}

@@ -43,7 +43,7 @@ class _Params(Input):
 
 
 class QueryRoutes:
-    """The handler, and a thread that turns answers into JSON: a large one would block the event loop."""
+    """The handler, and a thread that turns results into JSON: a large one would block the event loop."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

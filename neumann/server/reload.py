@@ -66,20 +66,20 @@ class Reload:
         if settings is None:
             raise RefusedByState("this node has no configuration that could be read again")
         async with self._lock:
-            found, loaded = await self._io_thread.run(partial(self._changes, settings))
-            self._node.take_config(found.config)
+            diff, loaded = await self._io_thread.run(partial(self._changes, settings))
+            self._node.take_config(diff.config)
             self.access.use(loaded)
-            settings.begin_log(found.config)
-        for change in found.taken:
+            settings.begin_log(diff.config)
+        for change in diff.taken:
             if change.running == change.given:
                 log.info("%s has changed: %s", change.key, change.given)
             else:
                 log.info("%s is %r now, and was %r", change.key, change.given, change.running)
-        for change in found.waiting:
+        for change in diff.waiting:
             log.warning("%s stays %r: %r needs a restart", change.key, change.running, change.given)
         return {
-            "changed": [_facts(change) for change in found.taken],
-            "needs_restart": [_facts(change) for change in found.waiting],
+            "changed": [_change_json(change) for change in diff.taken],
+            "needs_restart": [_change_json(change) for change in diff.waiting],
         }
 
     def _changes(self, settings: Settings) -> tuple[Changes, Loaded]:
@@ -88,19 +88,17 @@ class Reload:
         If only the content of a token file has changed, the change names the file twice: a log must not show
         a token. Certificates are read again each time, without a word.
         """
-        found = changes(self._node.config, settings.read())
-        loaded, running = load(self._node.env.disk, found.config), self._node.config.security
+        diff = changes(self._node.config, settings.read())
+        loaded, running = load(self._node.env.disk, diff.config), self._node.config.security
         replica = self._node.replica
-        if found.config.node.others or (replica is not None and len(replica.raft.configuration.members) > 1):
-            check_fit_for_peers(loaded.certificates, found.config)
+        if diff.config.node.others or (replica is not None and len(replica.raft.configuration.members) > 1):
+            check_fit_for_peers(loaded.certificates, diff.config)
         if loaded.tokens != self.access.loaded.tokens:
             for key in ("token_file", "tokens_file"):
-                path = getattr(found.config.security, key)
+                path = getattr(diff.config.security, key)
                 if path and path == getattr(running, key):
-                    found = found._replace(
-                        taken=(*found.taken, SettingChange(f"[security] {key}", path, path))
-                    )
-        return found, loaded
+                    diff = diff._replace(taken=(*diff.taken, SettingChange(f"[security] {key}", path, path)))
+        return diff, loaded
 
     def on_sighup(self) -> None:
         """SIGHUP: the same as `run`, but an error goes to the log."""
@@ -119,7 +117,7 @@ class Reload:
         self._io_thread.close()
 
 
-def _facts(change: SettingChange) -> dict[str, object]:
+def _change_json(change: SettingChange) -> dict[str, object]:
     def plain(value: object) -> object:
         return value if isinstance(value, bool | int | float | str) else dict(value)  # type: ignore[call-overload]
 

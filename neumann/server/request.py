@@ -1,6 +1,6 @@
 """Requests as handlers get them.
 
-A `Request` has arrived completely, and gets one response. aiohttp reads all others: a `GeneralRequest` may
+A `Request` has arrived completely, and gets one response. aiohttp reads all others: an `AiohttpRequest` may
 still send its body, and get its response in parts.
 """
 
@@ -59,24 +59,24 @@ class Request:
         """The whole body."""
         return self._body
 
-    def in_parts(self) -> GeneralRequest:
+    def streaming(self) -> AiohttpRequest:
         """Call it before a response that is sent in parts, and before doing anything."""
-        raise InParts
+        raise NeedsStreaming
 
 
-class InParts(Exception):
+class NeedsStreaming(Exception):
     """The response comes in parts, so aiohttp has to send it."""
 
 
-class GeneralRequest(Request):
-    """A request whose body may still be in flight, and whose answer may be sent in parts."""
+class AiohttpRequest(Request):
+    """A request whose body may still be in flight, and whose response may be sent in parts."""
 
-    __slots__ = ("_common", "_framework")
+    __slots__ = ("_common", "_raw")
 
-    def __init__(self, framework: web.BaseRequest, common: Mapping[str, str]) -> None:
-        target = framework.rel_url.raw_path_qs
-        super().__init__(framework.method, target, framework.headers, framework.protocol)
-        self._framework = framework
+    def __init__(self, raw: web.BaseRequest, common: Mapping[str, str]) -> None:
+        target = raw.rel_url.raw_path_qs
+        super().__init__(raw.method, target, raw.headers, raw.protocol)
+        self._raw = raw
         self._common = common
 
     async def read(self) -> bytes:
@@ -91,27 +91,27 @@ class GeneralRequest(Request):
 
     async def _read(self) -> bytes:
         body = bytearray()
-        while part := await self._framework.content.readany():
+        while part := await self._raw.content.readany():
             body += part
             if len(body) > HTTP_BODY_BYTES_MAX:
                 raise TooLarge(f"request above {HTTP_BODY_BYTES_MAX} bytes")
         return bytes(body)
 
-    def in_parts(self) -> GeneralRequest:
+    def streaming(self) -> AiohttpRequest:
         return self
 
     async def begin(self, response: web.StreamResponse) -> None:
         """Send the head of a response that comes in parts."""
         for name, value in self._common.items():
             response.headers.setdefault(name, value)
-        await response.prepare(self._framework)
+        await response.prepare(self._raw)
 
     def leave_rest(self) -> None:
         """A client that still sends its body may see the response only afterwards, so the rest is read, but
         not if it is huge: that would slow all others."""
-        length, transport = self._framework.content_length, self._framework.transport
+        length, transport = self._raw.content_length, self._raw.transport
         is_huge = length is None or length > _REST_BYTES_MAX
-        if is_huge and not self._framework.content.is_eof() and transport is not None:
+        if is_huge and not self._raw.content.is_eof() and transport is not None:
             transport.pause_reading()
 
 

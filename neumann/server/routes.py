@@ -1,7 +1,7 @@
 """A route is declared once, at its handler: method, path, inputs and response.
 
     @route("GET", "/kv/{table}", "read", query=[PREFIX, STALE])
-    async def get_rows(self, request: Request, inputs: Inputs) -> Answer:
+    async def get_rows(self, request: Request, inputs: Inputs) -> Response:
         '''One page of a scan.'''
 
 The server checks requests against these declarations; openapi.py and scripts/reference print them. The rules:
@@ -36,7 +36,7 @@ _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 Reply = Response | web.StreamResponse
-"""aiohttp's responses are for responses in parts: see Request.in_parts."""
+"""aiohttp's responses are for responses in parts: see Request.streaming."""
 _Handler = Callable[[Any, Any, Inputs], Awaitable[Reply]]
 
 
@@ -72,8 +72,8 @@ BYTES = Content("application/octet-stream", {})
 class Route:
     """A handler with its declaration. `role`: what a caller must be allowed to do (server/access.py).
 
-    `body` has the keys of an object, or is one Input for a whole JSON value. `answers` and `statuses` are
-    those of a successful request. `streams`: what it answers if it is asked to continue. `items_max`: how
+    `body` has the keys of an object, or is one Input for a whole JSON value. `returns` and `statuses` are
+    those of a successful request. `streams`: the content type of its streaming response. `items_max`: how
     many JSON items a body may have (values.parse).
     """
 
@@ -84,7 +84,7 @@ class Route:
     query: Sequence[Input]
     body: Sequence[Input] | Input
     headers: Sequence[Header]
-    answers: Content
+    returns: Content
     statuses: Sequence[int]
     streams: Content | None
     items_max: Callable[[LimitsConfig], int | None]
@@ -109,12 +109,12 @@ class Route:
         """(name, pattern) of each; without a pattern it is one part of the path."""
         return _PLACEHOLDER.findall(self.path)
 
-    async def answer(
-        self, owner: object, request: Request, placed: Mapping[str, str], limits: LimitsConfig
+    async def handle(
+        self, owner: object, request: Request, path_values: Mapping[str, str], limits: LimitsConfig
     ) -> Reply:
-        """Run the handler of `owner`. `placed`: the parts of the path in {}."""
+        """Run the handler of `owner`. `path_values`: the parts of the path in {}."""
         inputs = await self._read_inputs(request, limits)
-        inputs.update(placed)
+        inputs.update(path_values)
         request.inputs = inputs
         reply = await self.handler(owner, request, inputs)
         content_type = reply.headers["Content-Type"].partition(";")[0]
@@ -125,7 +125,7 @@ class Route:
 
     @cached_property
     def _declared(self) -> set[tuple[int, str]]:
-        declared = {(status, self.answers.content_type) for status in self.statuses}
+        declared = {(status, self.returns.content_type) for status in self.statuses}
         return declared | ({(200, self.streams.content_type)} if self.streams is not None else set())
 
     async def _read_inputs(self, request: Request, limits: LimitsConfig) -> Inputs:
@@ -133,7 +133,7 @@ class Route:
         self._refuse_conditions(request)
         if "%" in request.path or "%" in request.query:
             _check_text(request.path + request.query)
-        asked = _parameters(request.query, self.query) if request.query else {}
+        from_query = _parameters(request.query, self.query) if request.query else {}
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
             inputs[self.body.name] = self.body.check(
@@ -141,7 +141,7 @@ class Route:
             )
         elif self.body:
             inputs |= _object(await request.read(), self.body, self.items_max(limits))
-        inputs |= asked
+        inputs |= from_query
         return inputs
 
     @cached_property
@@ -187,14 +187,14 @@ def route(
     query: Sequence[Input] = (),
     body: Sequence[Input] | Input = (),
     headers: Sequence[Header] = (),
-    answers: Content = OBJECT,
+    returns: Content = OBJECT,
     statuses: Sequence[int] = (200,),
     streams: Content | None = None,
     items_max: Callable[[LimitsConfig], int | None] = lambda limits: _ITEMS_MAX,
 ) -> Callable[[_Handler], Route]:
     """Make a handler a route. A GET route also serves HEAD."""
     return lambda handler: Route(
-        method, path, role, handler, query, body, headers, answers, statuses, streams, items_max
+        method, path, role, handler, query, body, headers, returns, statuses, streams, items_max
     )
 
 
@@ -244,19 +244,19 @@ class Routes:
         self._fixed: dict[str, tuple[Methods, Mapping[str, str]]] = {
             path: (methods, {}) for path, methods in paths.items() if "{" not in path
         }
-        # No path matches two of them. Rows come first, because they are asked for most.
+        # No path matches two of them. Rows come first, because they are requested most.
         self._patterns = [(_pattern(path), methods) for path, methods in paths.items() if "{" in path]
 
     def find(self, path: str) -> tuple[Methods, Mapping[str, str]]:
         """What is at this path, and the values of its placeholders. Only these may have %XX."""
-        if found := self._fixed.get(path):
-            return found
+        if fixed := self._fixed.get(path):
+            return fixed
         for pattern, methods in self._patterns:
             if match := pattern.fullmatch(path):
-                placed = match.groupdict()
+                path_values = match.groupdict()
                 if "%" in path:
-                    placed = {name: unquote(part) for name, part in placed.items()}
-                return methods, placed
+                    path_values = {name: unquote(part) for name, part in path_values.items()}
+                return methods, path_values
         return _NOWHERE
 
 

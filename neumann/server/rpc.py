@@ -2,7 +2,8 @@
 
 The hot path: one pass over the received bytes collects all writes and all gets of a connection. They go to
 the node as two runs, and the responses to a batch leave in one write. A write or get costs no task, future or
-object of its own. The single writes of many connections make one run (gathered.py). Other methods run as
+object of its own. The single writes of many connections make one run (write_batching.py). Other methods run
+as
 tasks.
 
 Bad bytes end the connection; a bad request gets an error as its response. Nothing above the size limit is
@@ -51,7 +52,7 @@ from neumann.server.access import (
 )
 from neumann.server.audit import log_call
 from neumann.server.listener import Listener
-from neumann.server.write_batching import GatheredWrites
+from neumann.server.write_batching import WriteBatcher
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ _ANONYMOUS_BYTES_MAX = 512 * 1024
 _TASKS_MAX = 1000
 _MANY_CONNECTIONS = 16
 """With fewer, a single write would mostly wait for others in vain."""
-_GATHERED_BYTES_MAX = 4096
+_BATCHED_BYTES_MAX = 4096
 """A full queue refuses a run as a whole. So a large write is submitted alone."""
 _SPARE_CONNECTIONS = 64
 """Connections above limits.connections_max, for peers only: clients can't lock them out."""
@@ -84,7 +85,7 @@ class RpcServer:
         self.access = access or Access()
         self.connections: dict[_Connection, None] = {}
         self.is_closed = False
-        self.gathered = GatheredWrites(node)
+        self.batcher = WriteBatcher(node)
         self.packer = rpc.RunPacker()
         self._last_page: tuple[Page | None, bytes] = None, b""
         self._listener = Listener(
@@ -108,7 +109,7 @@ class RpcServer:
         """The protocol of a connection to the Unix socket in the data directory."""
         return _LocalConnection(self)
 
-    def pack_answer(self, call_id: int, result: object) -> bytes:
+    def pack_response(self, call_id: int, result: object) -> bytes:
         """A response as bytes. A page that goes to many watchers in a row is packed once."""
         if type(result) is not Page:
             return rpc.pack((rpc.ANSWER, call_id, None, result))
@@ -124,7 +125,7 @@ class RpcServer:
         """Stop listening and end all connections."""
         self.is_closed = True
         self._listener.close()
-        self.gathered.submit()
+        self.batcher.submit()
         for connection in list(self.connections):
             connection.abort()
 
@@ -151,7 +152,7 @@ class _Connection(asyncio.Protocol):
         self._caller = ANONYMOUS
         self._methods: frozenset[str] | None = None  # None: all
         self._silence: asyncio.TimerHandle | None = None
-        self._answers: list[tuple[int, int, object, object]] = []
+        self._responses: list[tuple[int, int, object, object]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
     # --- in --------------------------------------------------------------------------------------
@@ -244,7 +245,7 @@ class _Connection(asyncio.Protocol):
             ):  # less than a message, or more; the stream decoder rejects bad bytes
                 self._decoder = rpc.RequestDecoder()
             else:
-                if len(self._server.connections) < _MANY_CONNECTIONS or not self._gather(message):
+                if len(self._server.connections) < _MANY_CONNECTIONS or not self._add_to_batch(message):
                     self._take((message,), len(data))
                 return
         try:
@@ -254,18 +255,18 @@ class _Connection(asyncio.Protocol):
         else:
             self._take(messages, len(data))
 
-    def _gather(self, message: Any) -> bool:
+    def _add_to_batch(self, message: Any) -> bool:
         """Put a small write with those of other connections. False for all that `_take` must look at."""
         match message:
             case (rpc.REQUEST, call_id, "write", (command,)) if (
                 type(call_id) is int
                 and type(command) is bytes
-                and len(command) <= _GATHERED_BYTES_MAX
+                and len(command) <= _BATCHED_BYTES_MAX
                 and (self._methods is None or "write" in self._methods)
                 and not (self._is_spare or self._silence)
                 and self._transport is not None
             ):
-                self._server.gathered.add(self._transport, call_id, command)
+                self._server.batcher.add(self._transport, call_id, command)
                 return True
         return False
 
@@ -322,8 +323,8 @@ class _Connection(asyncio.Protocol):
             self._refuse_connection(error)
             return
         if write_ids:
-            if self._server.gathered.commands:  # an earlier write of this connection may be among them
-                self._server.gathered.submit()
+            if self._server.batcher.commands:  # an earlier write of this connection may be among them
+                self._server.batcher.submit()
             self._node.submit_writes(self, write_ids, commands)
         if get_ids:
             self._node.submit_gets(self, get_ids, rows, stale=False)
@@ -363,7 +364,7 @@ class _Connection(asyncio.Protocol):
 
     def _refuse_connection(self, error: Exception) -> None:
         text = f"invalid MessagePack-RPC: {error}"
-        self._answers.append((rpc.ANSWER, 0, rpc.error_to_wire(BadInput(text)), None))
+        self._responses.append((rpc.ANSWER, 0, rpc.error_to_wire(BadInput(text)), None))
         self.flush()
         if self._transport is not None:
             self._transport.close()
@@ -377,26 +378,26 @@ class _Connection(asyncio.Protocol):
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         if outcomes is None:
             for call_id in ids:  # mostly there is one, and a comprehension would cost more than that
-                self._answers.append((1, call_id, None, (first_index, 0)))
+                self._responses.append((1, call_id, None, (first_index, 0)))
                 first_index += 1
         else:
             pairs = zip(ids, outcomes, strict=True)
-            self._answers += [(1, i, None, (index, o)) for index, (i, o) in enumerate(pairs, first_index)]
+            self._responses += [(1, i, None, (index, o)) for index, (i, o) in enumerate(pairs, first_index)]
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        self._answers += [
+        self._responses += [
             (1, i, None, row if row is not None and row[0] is not None else None)
             for i, row in zip(ids, rows, strict=True)
         ]
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         plain = rpc.error_to_wire(error)
-        self._answers += [(1, i, plain, None) for i in ids]
+        self._responses += [(1, i, plain, None) for i in ids]
 
     def flush(self) -> None:
-        answers, self._answers = self._answers, []
-        if self._transport is not None and answers:
-            self._transport.write(self._server.packer.pack(answers))
+        responses, self._responses = self._responses, []
+        if self._transport is not None and responses:
+            self._transport.write(self._server.packer.pack(responses))
 
     # --- everything else -------------------------------------------------------------------------
 
@@ -412,15 +413,15 @@ class _Connection(asyncio.Protocol):
             text = f"{len(self._tasks)} requests of this connection are being worked on already"
             self._refuse(call_id, BackPressure(text, remedy="wait for responses before sending more"))
             return
-        task = asyncio.get_running_loop().create_task(self._answer(call_id, method, params))
+        task = asyncio.get_running_loop().create_task(self._respond(call_id, method, params))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, call_id: int, method: str, params: Sequence[Any]) -> None:
+    async def _respond(self, call_id: int, method: str, params: Sequence[Any]) -> None:
         """Carry out one request and send its response, whatever happens."""
         result = "outcome_unknown"
         try:
-            packed = self._server.pack_answer(call_id, await self._perform(method, params))
+            packed = self._server.pack_response(call_id, await self._perform(method, params))
             result = "done"
         except NeumannError as error:
             packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(error), None))

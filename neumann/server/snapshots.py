@@ -20,7 +20,7 @@ from neumann.node.admin import OPERATIONS
 from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.server.http import error_response
-from neumann.server.request import GeneralRequest, Request
+from neumann.server.request import AiohttpRequest, Request
 from neumann.server.routes import BYTES, Header, Reply, route
 
 _CHUNK_BYTES = 1024 * 1024
@@ -46,12 +46,12 @@ class SnapshotRoutes:
         "/admin/snapshots/{id}/files/{name}",
         OPERATIONS["snapshot_read"].role,
         headers=[_RANGE],
-        answers=BYTES,
+        returns=BYTES,
         statuses=[200, 206],
     )
     async def get_file(self, request: Request, inputs: Inputs) -> Reply:
         """The bytes of its manifest or of one of its tables; accepts a Range."""
-        streamed = request.in_parts()
+        streamed = request.streaming()
         disk, directory = self._node.env.disk, self._node.paths.snapshots
         opened, size = await self._io_thread.run(
             partial(published.open_file, disk, directory, inputs["id"], inputs["name"])
@@ -61,18 +61,18 @@ class SnapshotRoutes:
         finally:
             await self._io_thread.run(opened.close)
 
-    async def _send(self, request: GeneralRequest, file: ReadableFile, size: int) -> Reply:
-        asked = _requested_range(request, size)
+    async def _send(self, request: AiohttpRequest, file: ReadableFile, size: int) -> Reply:
+        byte_range = _requested_range(request, size)
         headers = {"Accept-Ranges": "bytes"}
-        if asked is not None and not asked:
+        if byte_range is not None and not byte_range:
             refused = error_response(BadInput(f"Range: the file has {size} bytes"), status=_NOT_SATISFIABLE)
             refused.headers["Content-Range"] = f"bytes */{size}"
             return refused
-        if asked is not None:
-            headers["Content-Range"] = f"bytes {asked.start}-{asked.stop - 1}/{size}"
-        response = web.StreamResponse(status=200 if asked is None else 206, headers=headers)
+        if byte_range is not None:
+            headers["Content-Range"] = f"bytes {byte_range.start}-{byte_range.stop - 1}/{size}"
+        response = web.StreamResponse(status=200 if byte_range is None else 206, headers=headers)
         response.content_type = "application/octet-stream"
-        wanted = range(size) if asked is None else asked
+        wanted = range(size) if byte_range is None else byte_range
         response.content_length = len(wanted)
         await request.begin(response)
         if request.method != "HEAD":
@@ -105,10 +105,10 @@ class SnapshotRoutes:
 def _requested_range(request: Request, size: int) -> range | None:
     """The offsets that the request asks for: None for the whole file, an empty range if the file ends before
     them. A header that is not one range of bytes is ignored (RFC 9110, section 14.2)."""
-    asked = _ONE_RANGE.fullmatch(request.headers.get("Range", "")) if request.method == "GET" else None
-    if asked is None:
+    match = _ONE_RANGE.fullmatch(request.headers.get("Range", "")) if request.method == "GET" else None
+    if match is None:
         return None
-    first, last, suffix = asked.groups()
+    first, last, suffix = match.groups()
     if suffix:
         return range(max(0, size - int(suffix)), size)
     if last and int(last) < int(first):

@@ -2,7 +2,7 @@
 
 A run costs the leader much the same whether it has one write or a hundred. So writes that come alone wait for
 the end of the event loop's turn, and go to the node together. Each gets the response that it would get alone,
-and a test compares the two ways. Only a full queue refuses them all together.
+and a test compares the two paths. Only a full queue refuses them all together.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from neumann.node.node import Node
 from neumann.replica.responses import Version
 
 
-class GatheredWrites:
+class WriteBatcher:
     """The writes that have come in this turn of the event loop."""
 
     def __init__(self, node: Node) -> None:
@@ -35,30 +35,30 @@ class GatheredWrites:
         """Give them to the node now. Call this before a write that must not overtake them."""
         if commands := self.commands:
             callers, self._callers, self.commands = self._callers, [], []
-            self._node.submit_writes(_Answers(callers), range(len(commands)), commands)
+            self._node.submit_writes(_BatchSink(callers), range(len(commands)), commands)
 
 
-class _Answers:
+class _BatchSink:
     """The Sink of one run. An id is a position in `callers`."""
 
     def __init__(self, callers: list[tuple[asyncio.Transport, int]]) -> None:
         self._callers = callers
-        self._answers: list[tuple[int, object, object]] = []
+        self._responses: list[tuple[int, object, object]] = []
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         results = enumerate(outcomes or [0] * len(ids), first_index)
-        self._answers += zip(ids, [None] * len(ids), results, strict=True)
+        self._responses += zip(ids, [None] * len(ids), results, strict=True)
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        raise AssertionError("only writes are gathered")
+        raise AssertionError("only writes are batched")
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         plain = rpc.error_to_wire(error)
-        self._answers += [(place, plain, None) for place in ids]
+        self._responses += [(position, plain, None) for position in ids]
 
     def flush(self) -> None:
-        answers, self._answers = self._answers, []
-        for place, error, result in answers:
-            transport, call_id = self._callers[place]
+        responses, self._responses = self._responses, []
+        for position, error, result in responses:
+            transport, call_id = self._callers[position]
             if not transport.is_closing():
                 transport.write(rpc.pack_small((rpc.ANSWER, call_id, error, result)))

@@ -17,7 +17,7 @@ from neumann.node.inputs import Inputs
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.server import admin
-from neumann.server.http import Response, answer
+from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route
 
@@ -62,7 +62,7 @@ class Planted:
     @route("POST", "/planted", "read")
     async def post_planted(self, request: Request, inputs: Inputs) -> Response:
         """Nothing."""
-        return answer({})
+        return json_response({})
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from neumann.config import Config
 from neumann.replica.applier import Applier
 from neumann.server import connections
-from neumann.server.http_fast_path import QuickConnection
+from neumann.server.http_fast_path import FastPathConnection
 from tests.server.conftest import Web, serving
 
 _LAST = b"GET /health/live HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n"
@@ -114,7 +114,7 @@ async def ask(web: Web, *pieces: bytes) -> tuple[bytes, bool]:
         except ConnectionResetError:
             answers += b"(reset)"
     writer.close()
-    return _CHANGES.sub(rb"\1\2", answers), isinstance(served, QuickConnection)
+    return _CHANGES.sub(rb"\1\2", answers), isinstance(served, FastPathConnection)
 
 
 @pytest.fixture
