@@ -4,12 +4,16 @@ server.py       `neumann`
 admin.py        the entry point of `neumann-admin`
 commands.py     its commands, and the module of each
 call.py         the options that all commands share
-directories.py  --repo, --data-dir and recovery targets
+options.py      --repo, --data-dir and recovery targets
 settings.py     finds and reads the configuration file
+security.py     checks the files and settings of [security]
+http_client.py  the client of a node's HTTP port
+offline.py      reads rows without a node
+certificates.py issues node certificates
 output.py       tables, numbers and progress bars
 extras.py       the message for a package that is not installed
 
-The other modules hold commands. They parse and print; the logic is in the library.
+The other modules hold commands. They parse and print, and leave most logic to the library.
 """
 
 import sys

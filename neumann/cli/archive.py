@@ -37,6 +37,7 @@ from neumann.env import Files
 from neumann.errors import NeumannError, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 from neumann.restore.coverage import Archived, recoverable
 from neumann.restore.path import Survey
 from neumann.restore.summary import survey_json, window_json
@@ -95,25 +96,29 @@ def _problem_lines(body: dict[str, Any]) -> list[str]:
     return [f"PROBLEM {output.one_line(what)}" for what in body["wrong"]]
 
 
-def _survey_lines(found: Survey, body: dict[str, Any]) -> list[str]:
+def _survey_lines(survey: Survey, body: dict[str, Any]) -> list[str]:
     text = [f"cluster {cluster_id}" for cluster_id in body["clusters"]]
     if len(body["lines"]) > 1:
         columns = ("timeline", "created", "restored to", "last entry", "writes", "state")
-        rows = [[*list(line.values())[:5], output.timeline_state(line["state"])] for line in body["lines"]]
-        text.append(output.table(columns, rows))
-        text += [
-            f"superseded   writes since {line['left_out_since']} are still restorable: "
-            f"wal-replay --timeline {line['timeline']} --until {line['last_time']}, or an earlier time"
-            for line in body["lines"]
-            if line["left_out_since"]
+        rows = [
+            [*list(timeline.values())[:5], output.timeline_state(timeline["state"])]
+            for timeline in body["lines"]
         ]
+        text.append(output.table(columns, rows))
+        for timeline in body["lines"]:
+            if since := timeline["left_out_since"]:
+                target = "--timeline", timeline["timeline"], "--until", timeline["last_time"]
+                text.append(
+                    f"superseded   writes since {since} are still restorable: "
+                    f"{admin_command('restore', *target)}, or an earlier time"
+                )
     if body["log"]:
         runs = [[*list(run.values())[:6], output.size(run["bytes"])] for run in body["log"]]
         text.append(output.table(("log of", "from", "to", "from time", "to time", "files", "bytes"), runs))
     if body["restore_points"]:
         points = [list(point.values()) for point in body["restore_points"]]
         text.append(output.table(("restore point", "index", "time", "timeline"), points))
-    windows = [window for some in found.recoverable.values() for window in some]
+    windows = [window for some in survey.recoverable.values() for window in some]
     text += [f"recoverable  {window}" for window in windows]
     if body["log"] and not windows:
         text.append("recoverable  nothing: there is no base snapshot")
@@ -155,16 +160,16 @@ def wal_search(
 ) -> None:
     """Find the archived entries that put or delete a row, oldest first.
 
-    wal-replay --until-index N --exclusive restores the state before entry N. Exits 4 or 5 if a part of the
+    restore --until-index N --exclusive restores the state before entry N. Exits 4 or 5 if a part of the
     log could not be read.
     """
     times = [parse_time(text, time.time_ns()) if text else 0 for text in (since, until)]
-    wrong: list[NeumannError] = []
+    problems: list[NeumannError] = []
     with open_backends() as files:
         catalog = _catalog(call, files, archive, find_source(call, files, archive).wal_directory)
         if catalog.is_empty:  # a search of nothing must not succeed
             raise NotFound(f"{catalog.directory or 'wal/'} holds no log", remedy="is it mounted?")
-        found = list(islice(search(catalog, Query(table, key, op, *times), wrong), limit + 1))
+        matches = list(islice(search(catalog, Query(table, key, op, *times), problems), limit + 1))
     entries = [
         {
             "index": entry.index,
@@ -177,12 +182,12 @@ def wal_search(
             "rows": entry.rows,
             "conditional": entry.conditional,
         }
-        for entry in found[:limit]
+        for entry in matches[:limit]
     ]
-    body = {"entries": entries, "more": len(found) > limit, "wrong": [str(error) for error in wrong]}
+    body = {"entries": entries, "more": len(matches) > limit, "wrong": [str(error) for error in problems]}
     call.show(body, lambda: _search_text(body))
-    if wrong:
-        click.get_current_context().exit(exit_code_of(wrong))
+    if problems:
+        click.get_current_context().exit(exit_code_of(problems))
 
 
 def _search_text(body: dict[str, Any]) -> str:
@@ -226,11 +231,11 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     archive_command. With `protect`, it first tries every operation on the repository with your credentials,
     and reports missing permissions.
 
-    A cluster created by wal-replay --as-new-cluster archives nothing until you pass --begin once. Configure a
+    A cluster created by restore --as-new-cluster archives nothing until you pass --begin once. Configure a
     new repository for it first. If the repository belongs to another cluster, this exits 6.
     """
     named = bool(configured_repo(call, archive) or archive.wal_dir)
-    found, window = None, None
+    copy, window = None, None
     with open_backends() as files:
         repo = configured_repo(call, archive)
         if repo and call.node.get("/admin/status").body["archive"].get("protect"):
@@ -242,14 +247,14 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
         if named:
             cluster_id = bytes.fromhex(reply["cluster_id"])
             catalog = _catalog(call, files, archive, directory)
-            found = read_back(catalog.read_path, directory, reply["file"], reply["name"], cluster_id)
+            copy = read_back(catalog.read_path, directory, reply["file"], reply["name"], cluster_id)
             parsed = names.parse_segment(reply["file"])
             assert parsed is not None
-            said = Archived(cluster_id, str(parsed[0]), reply["index"])
-            window = recoverable(files, find_source(call, files, archive), said, catalog)[-1]
+            archived = Archived(cluster_id, str(parsed[0]), reply["index"])
+            window = recoverable(files, find_source(call, files, archive), archived, catalog)[-1]
     body = {
         **reply,
-        "read_back": found._asdict() if found else None,
+        "read_back": copy._asdict() if copy else None,
         "recoverable": window_json(window) if window else None,
     }
     call.show(body, lambda: _check_text(body))

@@ -23,7 +23,7 @@ from neumann.cli import output, settings
 from neumann.config import Config, SecurityConfig, decode, split_address
 from neumann.errors import BadInput, ConfigError, NeumannError
 
-if TYPE_CHECKING:  # loaded by the commands that ask a node; wal-push runs for each segment and asks none
+if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for each segment and needs none
     import ssl
 
     from neumann.cli.http_client import Endpoint
@@ -63,7 +63,7 @@ class Call:
 
     @cached_property
     def node(self) -> Endpoint:
-        """The node to ask: --admin, --data-dir, NEUMANN_ADMIN, the configured one or the default port."""
+        """The target node: --admin, --data-dir, NEUMANN_ADMIN, the configured one or the default port."""
         from neumann.cli.http_client import Endpoint, LocalEndpoint
 
         url = self.admin
@@ -120,11 +120,11 @@ class Call:
         try:
             config = self.config or Config()
         except ConfigError as error:
-            found = settings.find_node(self.config_path)
-            if found is None:
+            endpoint = settings.find_node(self.config_path)
+            if endpoint is None:
                 raise
-            self.note(f"neumann-admin: {error}; trying the node at {found[0]}")
-            return found
+            self.note(f"neumann-admin: {error}; trying the node at {endpoint[0]}")
+            return endpoint
         return config.node.admin_listen, config.security.token_file
 
     @cached_property
@@ -138,7 +138,7 @@ class Call:
 
     @property
     def lacks_key(self) -> bool:
-        """Whether there is no key, although nobody has asked for clear text."""
+        """Whether there is no key, although clear text was not requested."""
         return self.key_option is None and not self.key_file
 
     @property
@@ -147,7 +147,7 @@ class Call:
         return self.admin is None and self.node_dir is not None and _is_shared(self.node_dir)
 
     def _embedded_key_file(self) -> str:
-        """Commands that write a node's rows also call `refuse_clear_text`, so the others can go on without
+        """Commands that write a node's rows also call `refuse_clear_text`, so the others can continue without
         a reply."""
         if not self.is_local:
             return ""
@@ -178,11 +178,11 @@ class Call:
             sys.stderr.write(f"{output.printable(text)}\n")
 
     def confirm(self, question: str, yes: bool) -> None:
-        """Ask a person before a step that is hard to undo, unless `yes`. click.Abort if the answer is no."""
+        """Prompt before a step that is hard to undo, unless `yes`. click.Abort if the user declines."""
         if yes:
             return
         if not sys.stdin.isatty():
-            raise BadInput(f"cannot prompt without a terminal: {question}", remedy="say --yes")
+            raise BadInput(f"cannot prompt without a terminal: {question}", remedy="pass --yes")
         click.confirm(question, abort=True, err=True)
 
 
@@ -259,7 +259,7 @@ def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
         raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")
 
 
-class _Verb(click.Command):
+class _Command(click.Command):
     """A command for which `-5` is a value and no option, and an empty path is an error."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -304,9 +304,9 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
 
         for option in reversed(_COMMON if has_data_dir else (*_COMMON, _NODE_DIR)):
             run = option(run)
-        command = click.command(name, cls=_Verb)(run)
+        command = click.command(name, cls=_Command)(run)
         others = [
-            _Verb(
+            _Command(
                 alias,
                 callback=run,
                 params=command.params,

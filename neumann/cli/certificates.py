@@ -57,7 +57,7 @@ def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
             own = ec.generate_private_key(ec.SECP256R1())
             names = _alternative_names([node_id, *hosts, *_LOCAL])
             usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-            made = (
+            certificate = (
                 _begin(node_id, authority.subject, own, until)
                 .add_extension(names, critical=False)
                 .add_extension(usage, critical=False)
@@ -66,7 +66,7 @@ def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
                 .sign(key, hashes.SHA256())
             )
             _write(f"{path}/{node_id}.key", _private(own), 0o600)
-            _write(f"{path}/{node_id}.pem", made.public_bytes(serialization.Encoding.PEM), 0o644)
+            _write(f"{path}/{node_id}.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     except OSError as error:
         raise StorageFailed(f"cannot write {error.filename or path}: {error.strerror}") from error
     return Issued(sorted(wanted), until)
@@ -98,15 +98,15 @@ def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]
         return _read_authority(path)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
-    made = (
+    certificate = (
         _begin("neumann authority", name, key, datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_SIGNS_CERTIFICATES, critical=True)
         .sign(key, hashes.SHA256())
     )
-    _write(f"{path}/ca.pem", made.public_bytes(serialization.Encoding.PEM), 0o644)
+    _write(f"{path}/ca.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     _write(f"{path}/ca.key", _private(key), 0o600)
-    return key, made
+    return key, certificate
 
 
 def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:

@@ -94,7 +94,8 @@ def leader_transfer(call: Call, to: str) -> None:
 
 def _members_text(reply: dict[str, Any]) -> str:
     rows = [
-        [line["node_id"], line["role"], line["address"], position(line)] for line in reply.get("members", ())
+        [member["node_id"], member["role"], member["address"], position(member)]
+        for member in reply.get("members", ())
     ]
     lines = [output.table(("id", "role", "address", "log"), rows)]
     if reply.get("removed"):
@@ -102,18 +103,18 @@ def _members_text(reply: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def position(line: dict[str, Any]) -> str:
-    """How much of the log a member has, as the asked node knows it."""
-    if line.get("joined") is False:
+def position(member: dict[str, Any]) -> str:
+    """How much of the log a member has, as the responding node knows it."""
+    if member.get("joined") is False:
         return "has not joined yet"
-    if line.get("successor"):
+    if member.get("successor"):
         return "lost its disk; the new one is catching up"
-    if line["role"] == "leader" and line.get("match") is not None:
-        return f"match {output.count(line['match'])}"
-    if line.get("lag_entries") is None:
-        return "no contact" if "lag_entries" in line else ""
-    age = line.get("contact_age_s")
-    return f"-{output.count(line['lag_entries'])} entries" + (
+    if member["role"] == "leader" and member.get("match") is not None:
+        return f"match {output.count(member['match'])}"
+    if member.get("lag_entries") is None:
+        return "no contact" if "lag_entries" in member else ""
+    age = member.get("contact_age_s")
+    return f"-{output.count(member['lag_entries'])} entries" + (
         "" if age is None else f" ({output.duration(age)})"
     )
 
@@ -129,8 +130,8 @@ def config_check(call: Call, path: str) -> None:
     from neumann.cli import security
 
     security.check_files(config)
-    for line in security.careless(config):
-        call.note(f"{path}: {line}")
+    for warning in security.insecure_settings(config):
+        call.note(f"{path}: {warning}")
     for name in unknown_names(os.environ):
         call.note(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID")
     call.show(

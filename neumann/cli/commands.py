@@ -23,7 +23,7 @@ from neumann.errors import BadInput, NeumannError, StorageFailed
 
 PROGRAM = "neumann-admin"
 COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
-"""If it is set, click answers a shell's question about completion and does nothing else."""
+"""If it is set, click prints completions for a shell and does nothing else."""
 _HELP_ALL = "neumann.help_all"
 
 COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
@@ -226,9 +226,11 @@ def group() -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(call: Call, shell: str) -> None:
     """Print the completion script of a shell, for its start-up file."""
-    made = get_completion_class(shell)
-    assert made is not None, "click knows these three"
-    source = made(click.get_current_context().find_root().command, {}, PROGRAM, COMPLETION_VARIABLE).source()
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None, "click knows these three"
+    source = completion_class(
+        click.get_current_context().find_root().command, {}, PROGRAM, COMPLETION_VARIABLE
+    ).source()
     call.show({"shell": shell, "script": source}, lambda: source)
 
 
@@ -243,9 +245,9 @@ def run() -> None:
         hint = f"{error.ctx.command_path} --help" if error.ctx else "neumann-admin --help"
         _end(BadInput(error.format_message().rstrip("."), remedy=f"see {hint}"))
     except click.Abort as error:
-        # click makes this of Ctrl-C too. Questions come before any change, other work may have done some.
-        was_asked = not isinstance(error.__cause__, KeyboardInterrupt)
-        _end(NeumannError("not confirmed; nothing was changed" if was_asked else "interrupted"))
+        # click makes this of Ctrl-C too. Prompts come before any change, other work may have done some.
+        was_prompted = not isinstance(error.__cause__, KeyboardInterrupt)
+        _end(NeumannError("not confirmed; nothing was changed" if was_prompted else "interrupted"))
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(NeumannError.exit_code)

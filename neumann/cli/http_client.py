@@ -34,7 +34,7 @@ _SHOWN = {
 
 
 class Reply(NamedTuple):
-    """A successful answer. The names in `headers` are in lower case."""
+    """A successful response. The names in `headers` are in lower case."""
 
     status: int
     body: Any
@@ -76,12 +76,12 @@ class Endpoint:
         """The bytes `first` to `last` of a file, fewer at its end, and the size of the file."""
         response, data = self._exchange("GET", path, path, None, {"Range": f"bytes={first}-{last}"})
         if response.status != _PARTIAL:
-            self._reply(response, data)  # raises the error that the node answers with
+            self._reply(response, data)  # raises the error that the node returns
             raise NeumannError(f"{self.url} ignored the range of GET {path}")
         return data, int(response.headers["Content-Range"].rpartition("/")[2])
 
     def post(self, path: str, body: object = None, params: Mapping[str, object] | None = None) -> Reply:
-        """Ask the node to do something."""
+        """Send a request that changes something."""
         data = None if body is None else json.dumps(body).encode()
         return self.request("POST", path, params=params, body=data)
 
@@ -94,7 +94,7 @@ class Endpoint:
         body: bytes | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
-        """Send one request. Raises the error that the node answers with."""
+        """Send one request. Raises the error that the node returns."""
         sent = {**(headers or {}), **({"Content-Type": "application/json"} if body is not None else {})}
         timeout = {"timeout_s": f"{self._timeout_s:g}"} if method != "GET" else {}
         target = _target(path, {**(params or {}), **timeout})

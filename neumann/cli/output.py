@@ -29,7 +29,7 @@ _CONTROL = re.compile(r"(?!\x1b\[[01]m)[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u
 
 def keep_standard_streams() -> None:
     """Open those that are closed (`neumann >&- 2>&-`). A file of the data would get their numbers, and what a
-    helper process says would go into it."""
+    helper process prints would go into it."""
     while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(number, True)
     os.close(number)
@@ -53,7 +53,7 @@ def encodable(text: str) -> str:
 
 def printable(text: str) -> str:
     """The text with its control characters as JSON spells them. Line breaks and tabs stay."""
-    return _CONTROL.sub(lambda found: found[0] if found[0] in "\n\t" else _escaped(found), text)
+    return _CONTROL.sub(lambda match: match[0] if match[0] in "\n\t" else _escaped(match), text)
 
 
 def one_line(text: object) -> str:
@@ -61,8 +61,8 @@ def one_line(text: object) -> str:
     return _CONTROL.sub(_escaped, str(text))
 
 
-def _escaped(found: re.Match[str]) -> str:
-    return json.dumps(found[0])[1:-1]
+def _escaped(match: re.Match[str]) -> str:
+    return json.dumps(match[0])[1:-1]
 
 
 def table(

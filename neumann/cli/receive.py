@@ -38,7 +38,7 @@ def wal_receive(call: Call, dest: str, status_interval: float, once: bool) -> No
     If all nodes are lost, less than a second of writes is lost.
 
     DEST is a directory, HOST:PATH (ssh) or s3://BUCKET/PREFIX. The unsealed end of the log is in .part files,
-    which wal-list and wal-replay can read. It is safe to kill and restart this command, and to run it
+    which wal-list and restore can read. It is safe to kill and restart this command, and to run it
     alongside archive_command. Exits 4 if the nodes have dropped log that it has not written yet.
     """
     cluster = call.node.get("/admin/status").body

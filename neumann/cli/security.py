@@ -24,9 +24,9 @@ def check_files(config: Config) -> None:
         read_key_file(config.backup.encryption_key_file)
 
 
-def careless(config: Config) -> list[str]:
+def insecure_settings(config: Config) -> list[str]:
     """Warnings about insecure settings, one line each."""
-    own, found = config.security, []
+    own, warnings = config.security, []
     (host, port), (http_host, http_port) = map(split_address, (config.node.listen, config.node.admin_listen))
     if own.insecure and own.tls != "require":
         has_token = own.token_file or own.tokens_file
@@ -35,14 +35,14 @@ def careless(config: Config) -> list[str]:
         if open_ports:
             who = f"any client that reaches port {' or '.join(open_ports)}"
             text = "can read, write and administer this cluster; docs/guides/security.md closes it"
-            found.append(f"insecure = true: {who} {text}")
+            warnings.append(f"insecure = true: {who} {text}")
     for path in filter(None, (own.token_file, own.tls_key_file, config.backup.encryption_key_file)):
-        with contextlib.suppress(OSError):  # check_files says that it can't be read
+        with contextlib.suppress(OSError):  # check_files reports that it can't be read
             if os.stat(path).st_mode & 0o077:
-                found.append(f"other users can read {path}: chmod 600 {path}")
+                warnings.append(f"other users can read {path}: chmod 600 {path}")
     if own.token_file:
         with contextlib.suppress(OSError), open(own.token_file, "rb") as file:
             if len(file.read(_TOKEN_BYTES_MIN + 2).strip()) < _TOKEN_BYTES_MIN:
                 text = "is short, and can be guessed: openssl rand -hex 32 makes a good one"
-                found.append(f"the token in {own.token_file} {text}")
-    return found
+                warnings.append(f"the token in {own.token_file} {text}")
+    return warnings

@@ -147,8 +147,8 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
     daemon.on_reload_signal(reload_wanted.set)
     with extras.needed("neumann", "server"):
         importlib.import_module("neumann.server.admin")
-    for line in security.careless(config):
-        log.warning("%s", line)
+    for warning in security.insecure_settings(config):
+        log.warning("%s", warning)
     async with running(config, bootstrap=bootstrap, settings=source, is_embedded=False) as server:
         daemon.on_reload_signal(server.reload.on_sighup)
         if reload_wanted.is_set():

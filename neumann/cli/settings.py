@@ -40,12 +40,12 @@ def read_config(path: str | None, overrides: Mapping[str, object]) -> Config:
     """The configuration of this process, with an absolute data directory. Raises ConfigError."""
     given = config_path(path)
     text = _read_text(given) if given else ""
-    found = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
-    if found.backup.protect:
-        protect = normalize(found.backup.protect, "[backup] protect")
-        repo = protect if found.backup.repo == found.backup.protect else found.backup.repo
-        found = replace(found, backup=replace(found.backup, protect=protect, repo=repo))
-    return replace(found, node=replace(found.node, data_dir=os.path.abspath(found.node.data_dir)))
+    loaded = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
+    if loaded.backup.protect:
+        protect = normalize(loaded.backup.protect, "[backup] protect")
+        repo = protect if loaded.backup.repo == loaded.backup.protect else loaded.backup.repo
+        loaded = replace(loaded, backup=replace(loaded.backup, protect=protect, repo=repo))
+    return replace(loaded, node=replace(loaded.node, data_dir=os.path.abspath(loaded.node.data_dir)))
 
 
 def find_node(path: str | None) -> tuple[str, str] | None:
@@ -56,18 +56,18 @@ def find_node(path: str | None) -> tuple[str, str] | None:
     except OSError:
         return None
     lines = re.findall(r"""^\s*(admin_listen|token_file)\s*=\s*["']([^"'\n]+)""", text, re.MULTILINE)
-    found = {"admin_listen": Config().node.admin_listen, "token_file": "", **dict(lines)}
-    address = os.environ.get("NEUMANN_NODE__ADMIN_LISTEN", found["admin_listen"])
-    return address, os.environ.get("NEUMANN_SECURITY__TOKEN_FILE", found["token_file"])
+    values = {"admin_listen": Config().node.admin_listen, "token_file": "", **dict(lines)}
+    address = os.environ.get("NEUMANN_NODE__ADMIN_LISTEN", values["admin_listen"])
+    return address, os.environ.get("NEUMANN_SECURITY__TOKEN_FILE", values["token_file"])
 
 
 def absolute(path: str) -> str:
     """A path from the command line as an absolute one. `~` means what it does in a shell, which does not
     expand it after `--data-dir=`."""
-    found = os.path.expanduser(path)
-    if found.startswith("~"):
+    expanded = os.path.expanduser(path)
+    if expanded.startswith("~"):
         raise BadInput(f"{path}: no such user", remedy="give the full path")
-    return os.path.abspath(found)
+    return os.path.abspath(expanded)
 
 
 def _read_text(path: str) -> str:

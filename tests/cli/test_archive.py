@@ -71,9 +71,9 @@ def test_wal_list_shows_all_lines_and_how_to_reach_what_a_restore_left(
     assert (lives["writes"], lives["left_out_since"]) == (1, None)
     (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("superseded")]
     assert left["left_out_since"] in line
-    typed = line.partition("wal-replay ")[2].partition(",")[0].split()
+    typed = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
     place = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")
-    assert admin("wal-replay", *typed, *place).code == 0
+    assert admin("restore", *typed, *place).code == 0
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.security import careless, check_files
+from neumann.cli.security import check_files, insecure_settings
 from neumann.cli.status import _status_text
 from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.errors import ConfigError
@@ -23,15 +23,17 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("short\n")
     token.chmod(0o644)
-    assert careless(configured(insecure=True)) == []
-    [line] = careless(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
+    assert insecure_settings(configured(insecure=True)) == []
+    [line] = insecure_settings(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
     assert "any client that reaches port 7878 or 9090 can read, write and administer" in line
-    found = careless(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token)))
+    found = insecure_settings(
+        configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token))
+    )
     assert [line.partition(" ")[0] for line in found] == ["insecure", "other", "the"]
     assert "port 7878 can" in found[0] and f"chmod 600 {token}" in found[1] and "openssl" in found[2]
     token.write_text("0123456789abcdef\n")
     token.chmod(0o600)
-    assert careless(configured(token_file=str(token))) == []
+    assert insecure_settings(configured(token_file=str(token))) == []
 
 
 def test_config_check_refuses_what_a_start_refuses(tmp_path: Path) -> None:

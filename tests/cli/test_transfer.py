@@ -56,7 +56,7 @@ def test_a_table_that_was_dropped_by_accident_comes_back(
         db.batch([neumann.Put("cities", key, value) for key, value in [*CITIES.items()][start : start + 500]])
     before = packed(db, "cities")
     time = ask("get", "cities", "city 02499", "--format", "json").json["time"]
-    assert "2,500 rows of cities? say --yes" in ask("delete-all", "cities").err.replace(";", "")
+    assert "2,500 rows of cities? pass --yes" in ask("delete-all", "cities").err.replace(";", "")
     assert packed(db, "cities") == before
     assert ask("delete-all", "cities", "--yes").out == "deleted 2,500 rows of cities\n"
     db.put("cities", "city 00001", "written since")

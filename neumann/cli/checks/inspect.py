@@ -24,10 +24,10 @@ def inspect(call: Call, path: str, entries: bool, limit: int | None) -> None:
     disk = RealDisk()
     if not disk.exists(path) or disk.stat(path).kind != "file":
         raise NotFound(f"{path} is not a file")
-    found = inspect_file(disk, path, entries=entries)
-    items = list(islice(found.items, limit))
-    body = {"kind": found.kind, **found.fields, "items": items}
-    call.show(body, lambda: _inspection_text(found.kind, found.fields, items))
+    inspection = inspect_file(disk, path, entries=entries)
+    items = list(islice(inspection.items, limit))
+    body = {"kind": inspection.kind, **inspection.fields, "items": items}
+    call.show(body, lambda: _inspection_text(inspection.kind, inspection.fields, items))
     for item in items:
         if "damage" in item:
             raise Corrupt(f"{path}, offset {item['offset']}: {item['damage']}")

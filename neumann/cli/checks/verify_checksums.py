@@ -77,7 +77,7 @@ def verify_checksums(
     With --against it exits 5 if the rows differ at the same index, 9 if the file describes another index, and
     10 if the snapshot is missing.
     """
-    named = [place for place in (data_dir, snapshot_dir, repo) if place is not None]
+    named = [path for path in (data_dir, snapshot_dir, repo) if path is not None]
     if len(named) > 1:
         raise BadInput(
             "--data-dir, --snapshot and --repo are mutually exclusive", remedy="verify one at a time"
@@ -90,16 +90,16 @@ def verify_checksums(
         if reference is not None:
             raise BadInput("--against compares one state", remedy="--snapshot names one of the repository's")
         _verify_repository(call, repo, content)
-    elif data_dir is None and _asks_a_node(call):
+    elif data_dir is None and _targets_a_node(call):
         _verify_node(call, content, reference)
     else:
         _verify_directory(call, call.data_dir(data_dir), content, reference)
 
 
-def _asks_a_node(call: Call) -> bool:
+def _targets_a_node(call: Call) -> bool:
     """Whether --admin was given, or is in the environment of a machine without a node of its own."""
-    is_typed = click.get_current_context().get_parameter_source("admin") is ParameterSource.COMMANDLINE
-    return is_typed or (call.admin is not None and call.config is None)
+    is_given = click.get_current_context().get_parameter_source("admin") is ParameterSource.COMMANDLINE
+    return is_given or (call.admin is not None and call.config is None)
 
 
 # --- a data directory -----------------------------------------------------------------------------
@@ -114,7 +114,7 @@ def _verify_directory(call: Call, root: str, content: bool, reference: Reference
         "in_use_by": holder or None,
         "scope": {kind: asdict(scope) for kind, scope in report.scopes.items()},
         "not_read": report.not_read,
-        "content": _state_facts(report.state),
+        "content": _state_json(report.state),
         "damage": [corruption._asdict() for corruption in report.corruption],
     }
     _finish(call, body, _directory_text(report, holder), bool(report.corruption))
@@ -141,9 +141,9 @@ def _directory_text(report: Report, holder: int) -> str:
 
 def _verify_snapshot(call: Call, path: str, content: bool, reference: Reference | None) -> None:
     with open_backends() as files:
-        found, state = check_snapshot(files, directory(files, path, "--snapshot"), content, reference)
-    body = {**_snapshot_facts(found), "content": _state_facts(state), "damage": []}
-    lines = [_snapshot_line(found), *_state_lines(state)]
+        summary, state = check_snapshot(files, directory(files, path, "--snapshot"), content, reference)
+    body = {**_snapshot_json(summary), "content": _state_json(state), "damage": []}
+    lines = [_snapshot_line(summary), *_state_lines(state)]
     if reference is not None:
         lines.append(f"matches {reference.where}")
     call.show(body, lambda: "\n".join(lines))
@@ -162,10 +162,10 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     lines = [f"log       {log['files']} files, {output.size(log['bytes'])}, every byte"]
     for backup in report.intact_backups():
         assert backup.manifest is not None
-        found, rows = summarize(backup.manifest, backup.published.bytes), report.contents.get(backup.id)
-        state = State(found.id, found.index, rows, frozenset()) if rows is not None else None
-        snapshots.append({**_snapshot_facts(found), "content": _state_facts(state)})
-        lines += [_snapshot_line(found), *_state_lines(state)]
+        summary, rows = summarize(backup.manifest, backup.published.bytes), report.contents.get(backup.id)
+        state = State(summary.id, summary.index, rows, frozenset()) if rows is not None else None
+        snapshots.append({**_snapshot_json(summary), "content": _state_json(state)})
+        lines += [_snapshot_line(summary), *_state_lines(state)]
     corruption = [
         Corruption(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems
     ]
@@ -179,18 +179,18 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     finish(call, report, body, lines)
 
 
-def _snapshot_facts(found: Summary) -> dict[str, Any]:
+def _snapshot_json(summary: Summary) -> dict[str, Any]:
     return {
-        "id": found.id,
-        "time": time_text(found.time_ns),
-        "tables": found.tables,
-        "bytes": found.bytes,
-        "digest": found.layout_digest.hex(),
+        "id": summary.id,
+        "time": time_text(summary.time_ns),
+        "tables": summary.tables,
+        "bytes": summary.bytes,
+        "digest": summary.layout_digest.hex(),
     }
 
 
-def _snapshot_line(found: Summary) -> str:
-    return f"snapshot {found.id}: {found.tables} tables, {output.size(found.bytes)}, {_INTACT}"
+def _snapshot_line(summary: Summary) -> str:
+    return f"snapshot {summary.id}: {summary.tables} tables, {output.size(summary.bytes)}, {_INTACT}"
 
 
 # --- a running node -------------------------------------------------------------------------------
@@ -198,23 +198,23 @@ def _snapshot_line(found: Summary) -> str:
 
 def _verify_node(call: Call, content: bool, reference: Reference | None) -> None:
     """Let the node read its files, and wait until it has read them all."""
-    found = begun = call.node.post("/admin/verify", {}).body
+    status = initial = call.node.post("/admin/verify", {}).body
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
-        while found["running"]:
+        while status["running"]:
             time.sleep(_POLL_S)
-            found = call.node.get("/admin/verify").body
+            status = call.node.get("/admin/verify").body
             if advance is not None:
-                advance(found["bytes"], found["expected_bytes"])
-    if found["begun"] != begun["begun"]:
+                advance(status["bytes"], status["expected_bytes"])
+    if status["begun"] != initial["begun"]:
         raise Unavailable("the node restarted the check before it finished", remedy="run it again")
     state = None
     if content:
         stats = call.node.get("/admin/stats").body
         rows = ContentSummary(stats["total_entries"], bytes.fromhex(stats["content_digest"]))
         state = State("", stats["index"], rows, frozenset({stats["index"]}))
-    body = {**found, "content": _state_facts(state)}
-    is_corrupt = bool(found["damaged"] or found["unrepaired"])
-    _finish(call, body, _node_text(call.node.url, found, state), is_corrupt)
+    body = {**status, "content": _state_json(state)}
+    is_corrupt = bool(status["damaged"] or status["unrepaired"])
+    _finish(call, body, _node_text(call.node.url, status, state), is_corrupt)
     if reference is not None:
         if state is not None and reference.content:
             check_content(reference, state, call.node.url)
@@ -226,23 +226,23 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
 def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
     """The node's snapshots, and the layout digest of the wanted one."""
     listed = call.node.get("/admin/snapshots").body["snapshots"]
-    layouts = {line["id"]: b"" for line in listed if line["complete"]}
+    layouts = {snapshot["id"]: b"" for snapshot in listed if snapshot["complete"]}
     if wanted in layouts:
         layouts[wanted] = bytes.fromhex(call.node.get(f"/admin/snapshots/{wanted}").body["digest"])
     return layouts
 
 
-def _node_text(url: str, found: dict[str, Any], state: State | None) -> str:
-    kinds = [[kind, s["files"], output.size(s["bytes"])] for kind, s in found["scope"].items()]
-    lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {found['begun']}"]
-    lines += [f"not read  {what}" for what in found["not_read"]]
+def _node_text(url: str, status: dict[str, Any], state: State | None) -> str:
+    kinds = [[kind, s["files"], output.size(s["bytes"])] for kind, s in status["scope"].items()]
+    lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {status['begun']}"]
+    lines += [f"not read  {what}" for what in status["not_read"]]
     lines += _state_lines(state)
-    for one in found["damage"]:
+    for one in status["damage"]:
         lines += [f"CORRUPT {one['error']}", f"        {one['outcome']}; {one['remedy']}"]
-    if found["damaged"] > len(found["damage"]):
-        lines.append(f"... and {found['damaged'] - len(found['damage'])} more")
-    summary = f"{found['damaged']} corrupt, {found['unrepaired']} not repaired"
-    lines.append(summary if found["damaged"] else _INTACT)
+    if status["damaged"] > len(status["damage"]):
+        lines.append(f"... and {status['damaged'] - len(status['damage'])} more")
+    summary = f"{status['damaged']} corrupt, {status['unrepaired']} not repaired"
+    lines.append(summary if status["damaged"] else _INTACT)
     return "\n".join(lines)
 
 
@@ -255,7 +255,7 @@ def _finish(call: Call, body: dict[str, Any], text: str, is_corrupt: bool) -> No
         click.get_current_context().exit(Corrupt.exit_code)
 
 
-def _state_facts(state: State | None) -> dict[str, Any] | None:
+def _state_json(state: State | None) -> dict[str, Any] | None:
     """The description of a state that --against can read."""
     if state is None:
         return None

@@ -50,9 +50,9 @@ def get(
     --format json adds its revision and time.
     """
     if archive.is_given or target.is_given:
-        if (found := _past(call, archive, target, stale).get(table, key)) is None:
+        if (past_row := _past(call, archive, target, stale).get(table, key)) is None:
             raise NotFound(f"{table}/{key} did not exist at that point")
-        row = _row_json(found)
+        row = _row_json(past_row)
     else:
         reply = call.node.get(path_of(table, key), {"stale": stale})
         revision, time = int(reply.headers["etag"].strip('"')), reply.headers["x-neumann-time"]
@@ -134,16 +134,16 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
     """
     what = f"{output.one_line(table)}" + (f" with the prefix {output.one_line(prefix)}" if prefix else "")
     rows = NodeRows(call)
-    found = sum(map(len, rows.pages(table, prefix)))
-    if found:
-        call.confirm(f"Delete {count(found)} of {what}?", yes)
+    total = sum(map(len, rows.pages(table, prefix)))
+    if total:
+        call.confirm(f"Delete {count(total)} of {what}?", yes)
     deleted = 0
     with output.progress("deleting", quiet=call.quiet) as advance:
-        for page in rows.pages(table, prefix) if found else ():
+        for page in rows.pages(table, prefix) if total else ():
             rows.delete(page)
             deleted += len(page)
             if advance is not None:
-                advance(deleted, found)
+                advance(deleted, total)
     call.show({"deleted": deleted}, lambda: f"deleted {count(deleted)} of {what}")
 
 
@@ -196,8 +196,8 @@ def scan(
     """
     if archive.is_given or target.is_given:
         past = _past(call, archive, target, stale)
-        for found in past.scan(table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse):
-            output.write(_row_text(call, _row_json(found)))
+        for past_row in past.scan(table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse):
+            output.write(_row_text(call, _row_json(past_row)))
         return
     params = {"prefix": prefix, "start": start, "stop": stop, "reverse": reverse, "stale": stale}
     remaining = limit
@@ -234,7 +234,7 @@ def stats(call: Call) -> None:
     metavar="10m",
     help="Longest duration; the pause then ends automatically.",
 )
-@click.option("--reason", default="", help="Shown in cluster-status and in errors.")
+@click.option("--reason", default="", help="Shown in status and in errors.")
 def pause_writes(call: Call, max_duration: str, reason: str) -> None:
     """Refuse writes until resume-writes, so that the files of all nodes stay the same."""
     body = {"max_s": parse_duration(max_duration), "reason": reason}

@@ -37,13 +37,12 @@ def path_of(*names: str) -> str:
 
 
 class NodeRows:
-    """See transfer.sources.Source and transfer.importing.Destination."""
+    """The rows of a running node, as the source of an export and the destination of an import."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
 
     def tables(self) -> list[str]:
-        """See Source."""
         return list(self._request("GET", "/kv").body["tables"])
 
     def pages(self, table: str, prefix: str = "", start: str = "") -> Iterator[list[Row]]:
@@ -57,11 +56,9 @@ class NodeRows:
             params["start"] = page["cursor"]
 
     def rows(self, table: str, prefix: str) -> Iterator[Row]:
-        """See Source."""
         return (row for page in self.pages(table, prefix) for row in page)
 
     def get(self, table: str, key: str) -> Row | None:
-        """See Source."""
         params = {"start": key, "limit": 1}
         rows = self._request("GET", path_of(table), params).body["rows"]
         return next(
@@ -69,11 +66,10 @@ class NodeRows:
         )
 
     def index(self) -> int:
-        """See Source."""
         return int(self._request("GET", "/kv").headers["x-neumann-index"])
 
     def time(self) -> SourceTime:
-        """See Source. The node's clock counts; the local one only adds the fraction of a second."""
+        """The node's clock counts; the local one only adds the fraction of a second."""
         reply = self._request("GET", "/admin/cluster")
         date_ns = int(parsedate_to_datetime(reply.headers["date"]).timestamp()) * NS_PER_S
         forks = [one for one in reply.body["history"] if one["parent"] and one["fork_time"]]
@@ -81,11 +77,9 @@ class NodeRows:
         return SourceTime(min(max(time.time_ns(), date_ns), date_ns + NS_PER_S), restores)
 
     def keys_from(self, table: str, start: str) -> list[str]:
-        """See Destination."""
         return [row.key for row in next(self.pages(table, start=start))]
 
     def write(self, puts: Sequence[Put]) -> dict[int, NeumannError]:
-        """See Destination."""
         rows = [put._asdict() for put in puts]
         for row in rows:
             if row["expires_in"] is None:

@@ -46,8 +46,8 @@ def query(
     For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
     if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
-        asked = {"sql": sql, "stale": stale, "rows_max": rows_max}
-        body = call.node.post("/query", asked).body
+        request = {"sql": sql, "stale": stale, "rows_max": rows_max}
+        body = call.node.post("/query", request).body
     else:
         state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot, stale=stale)
         result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
