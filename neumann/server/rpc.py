@@ -3,8 +3,7 @@
 The hot path: one pass over the received bytes collects all writes and all gets of a connection. They go to
 the node as two runs, and the responses to a batch leave in one write. A write or get costs no task, future or
 object of its own. The single writes of many connections make one run (write_batching.py). Other methods run
-as
-tasks.
+as tasks.
 
 Bad bytes end the connection; a bad request gets an error as its response. Nothing above the size limit is
 decoded.
