@@ -22,12 +22,12 @@ DISK = RealDisk()
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
     """Four archived segments with two puts each, and a snapshot directory."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
+    fresh = Cluster.fresh(DISK, str(tmp_path), 1)
     for number in range(4):
-        made.put(f"a{number}", number)
-        made.put("often", number)
-        made.seal("point" if number == 1 else "")
-    return made
+        fresh.put(f"a{number}", number)
+        fresh.put("often", number)
+        fresh.seal("point" if number == 1 else "")
+    return fresh
 
 
 def bounds_hold(admin: Admin, cluster: Cluster, window: dict[str, object], beyond: int) -> None:
@@ -59,10 +59,10 @@ def test_what_wal_list_prints_is_what_a_restore_accepts(admin: Admin, cluster: C
     assert "recoverable  the beginning .. " in text and "PROBLEM" in text and "point" in text
 
 
-def test_wal_list_shows_all_lines_and_how_to_reach_what_a_restore_left(
+def test_wal_list_shows_all_timelines_and_how_to_restore_a_superseded_one(
     admin: Admin, cluster: Cluster, tmp_path: Path
 ) -> None:
-    """Somebody restored too early. The printed command brings the later moment back."""
+    """An operator restored too early. The printed command brings the later state back."""
     child = restored(cluster, 4)
     words = ("wal-list", "--wal-dir", cluster.archive)
     left, lives = admin(*words, "--format", "json").json["lines"]
@@ -71,16 +71,16 @@ def test_wal_list_shows_all_lines_and_how_to_reach_what_a_restore_left(
     assert (lives["writes"], lives["left_out_since"]) == (1, None)
     (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("superseded")]
     assert left["left_out_since"] in line
-    typed = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
-    place = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")
-    assert admin("restore", *typed, *place).code == 0
+    printed = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
+    options = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")
+    assert admin("restore", *printed, *options).code == 0
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows
 
 
 # --- wal-verify ----------------------------------------------------------------------------------
 
 
-def test_a_whole_archive_verifies(admin: Admin, cluster: Cluster) -> None:
+def test_an_intact_archive_verifies(admin: Admin, cluster: Cluster) -> None:
     ended = admin("wal-verify", "--wal-dir", cluster.archive, "--format", "json")
     assert (ended.code, ended.json["wrong"], ended.json["checked_files"]) == (0, [], 4)
     assert "4 of 4 files" in admin("wal-verify", "--wal-dir", cluster.archive).out
@@ -101,22 +101,23 @@ def test_wal_verify_exits_5_for_one_flipped_bit(admin: Admin, cluster: Cluster, 
     path.write_bytes(data)
     segment_files(cluster.archive)[2].unlink()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 5  # damage counts before the gap that it causes
+    assert ended.code == 5  # corruption counts before the gap that it causes
     assert path.name in ended.out
 
 
-def test_a_damaged_body_is_seen_by_wal_verify_and_shortens_the_window(admin: Admin, cluster: Cluster) -> None:
-    """wal-list reads only headers, so it does not see the damage. The window of wal-verify has been read."""
+def test_wal_verify_detects_a_corrupt_body_and_shortens_the_window(admin: Admin, cluster: Cluster) -> None:
+    """wal-list reads only headers, so it does not see the corruption. The window of wal-verify has been
+    read."""
     path = segment_files(cluster.archive)[2]
     data = bytearray(path.read_bytes())
-    place = data.index(b"a2")
-    data[place] ^= 1
+    offset = data.index(b"a2")
+    data[offset] ^= 1
     path.write_bytes(data)
     assert admin("wal-list", "--wal-dir", cluster.archive, "--format", "json").json["wrong"] == []
-    found = admin("wal-verify", "--wal-dir", cluster.archive, "--format", "json")
-    assert found.code == 5
-    assert found.json["windows"][0]["last_index"] == 6
-    bounds_hold(admin, cluster, found.json["windows"][0], 5)
+    verified = admin("wal-verify", "--wal-dir", cluster.archive, "--format", "json")
+    assert verified.code == 5
+    assert verified.json["windows"][0]["last_index"] == 6
+    bounds_hold(admin, cluster, verified.json["windows"][0], 5)
 
 
 def test_wal_verify_since_reads_bodies_of_newer_files_only(admin: Admin, cluster: Cluster) -> None:
@@ -133,11 +134,11 @@ def test_wal_verify_since_reads_bodies_of_newer_files_only(admin: Admin, cluster
     assert admin("wal-verify", "--wal-dir", cluster.archive, "--since", "yesterday").code == 2
 
 
-def test_an_empty_place_is_no_archive_that_verifies(admin: Admin, tmp_path: Path, cluster: Cluster) -> None:
+def test_an_empty_directory_fails_verification(admin: Admin, tmp_path: Path, cluster: Cluster) -> None:
     """Bug: a missing mount passed each night: `0 of 0 files read, 0 things wrong`, exit 0."""
     (tmp_path / "unmounted").mkdir()
-    for verb in ("wal-verify", "wal-search"):
-        ended = admin(verb, "--wal-dir", tmp_path / "unmounted")
+    for name in ("wal-verify", "wal-search"):
+        ended = admin(name, "--wal-dir", tmp_path / "unmounted")
         assert ended.code == 10 and "is it mounted?" in ended.err
     for path in segment_files(cluster.archive):
         path.unlink()
@@ -185,7 +186,7 @@ def test_wal_search_finds_the_entry_that_deleted_a_row(admin: Admin, cluster: Cl
         (index + 1, "delete", "often"),
     ]
     assert search(admin, cluster, "--table", "u") == [(index, "put", "often")]
-    assert [found[0] for found in search(admin, cluster, "--key", "often")] == [2, 5, 8, 11, index, index + 1]
+    assert [entry[0] for entry in search(admin, cluster, "--key", "often")] == [2, 5, 8, 11, index, index + 1]
     text = admin("wal-search", "--wal-dir", cluster.archive, "--table", "t", "--op", "delete").out
     assert "3 of 4 rows of a batch" in text and "conditional" in text
     back = ("wal-replay", "--wal-dir", cluster.archive, "--until-index", index, "--exclusive", "--dry-run")
@@ -195,7 +196,7 @@ def test_wal_search_finds_the_entry_that_deleted_a_row(admin: Admin, cluster: Cl
 def test_wal_search_by_time_and_limit(admin: Admin, cluster: Cluster) -> None:
     times = [time_text(frame.time_ns, 9) for frame in cluster.frames]
     window = ("--from", times[3], "--to", times[7])
-    assert [found[0] for found in search(admin, cluster, *window)] == [4, 5, 7, 8]
+    assert [entry[0] for entry in search(admin, cluster, *window)] == [4, 5, 7, 8]
     limited = admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3, "--format", "json").json
     assert len(limited["entries"]) == 3 and limited["more"] is True
     assert "there are more" in admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3).out
@@ -243,35 +244,35 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
 # --- asking the leader ---------------------------------------------------------------------------
 
 
-def test_archive_check_reads_back_what_was_archived(ask: Admin, server: Server, tmp_path: Path) -> None:
-    assert ask("cluster-status", "--wait", "10", "--for", "healthy").code == 0
-    assert ask("put", "t", "k", "1").code == 0
-    believed = ask("archive-check", "--timeout", "20")
+def test_archive_check_reads_back_what_was_archived(online: Admin, server: Server, tmp_path: Path) -> None:
+    assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
+    assert online("put", "t", "k", "1").code == 0
+    believed = online("archive-check", "--timeout", "20")
     assert believed.code == 0 and "not read back" in believed.out
-    done = ask("archive-check", "--wal-dir", server.archive, "--format", "json")
+    done = online("archive-check", "--wal-dir", server.archive, "--format", "json")
     assert done.code == 0, done.err
     assert Path(done.json["read_back"]["path"]).parent == server.archive
-    assert "read back" in ask("archive-check", "--wal-dir", server.archive).out
-    elsewhere = ask("archive-check", "--wal-dir", tmp_path)
+    assert "read back" in online("archive-check", "--wal-dir", server.archive).out
+    elsewhere = online("archive-check", "--wal-dir", tmp_path)
     assert elsewhere.code == 4 and "is not there" in elsewhere.err
-    assert ask("archive-check", "--wal-dir", tmp_path / "nowhere").code == 10
+    assert online("archive-check", "--wal-dir", tmp_path / "nowhere").code == 10
 
 
 def test_archiving_does_not_begin_in_another_clusters_archive(
-    ask: Admin, server: Server, tmp_path: Path
+    online: Admin, server: Server, tmp_path: Path
 ) -> None:
     """The settings of a restored copy of production still name production's archive."""
-    assert ask("cluster-status", "--wait", "10", "--for", "healthy").code == 0
+    assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
     listed = ("wal-list", "--wal-dir", server.archive, "--format", "json")
-    points = ask(*listed).json["restore_points"]
-    refused = ask("archive-check", "--begin", "--wal-dir", other.archive)
+    points = online(*listed).json["restore_points"]
+    refused = online("archive-check", "--begin", "--wal-dir", other.archive)
     assert refused.code == 6 and other.manifest.history.cluster_id.hex() in refused.err
-    assert ask(*listed).json["restore_points"] == points, "nothing was asked of the node"
-    assert ask("archive-check", "--begin", "--wal-dir", server.archive).code == 0
+    assert online(*listed).json["restore_points"] == points, "nothing was asked of the node"
+    assert online("archive-check", "--begin", "--wal-dir", server.archive).code == 0
 
 
-def test_archive_stop_is_refused_while_a_command_is_set(ask: Admin) -> None:
-    assert ask("archive-stop").code == 2
-    refused = ask("archive-stop", "--reason", "why not", "--yes")
+def test_archive_stop_is_refused_while_a_command_is_set(online: Admin) -> None:
+    assert online("archive-stop").code == 2
+    refused = online("archive-stop", "--reason", "why not", "--yes")
     assert refused.code == 9 and "would restart" in refused.err

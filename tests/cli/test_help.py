@@ -26,16 +26,16 @@ from tests.support.cluster import BIN
 EXAMPLES = {name: example_of(name) for name in group.commands}
 
 
-def test_every_verb_stands_under_one_heading() -> None:
-    listed = [name for verbs in COMMANDS.values() for name in verbs]
+def test_every_command_stands_under_one_heading() -> None:
+    listed = [name for commands in COMMANDS.values() for name in commands]
     assert sorted(listed) == sorted(group.commands)
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_is_a_call_of_its_verb(name: str) -> None:
-    typed = EXAMPLES[name].partition("|")[0].removeprefix("source <(").removesuffix(")")
-    program, verb, *words = shlex.split(typed)
-    assert (program, verb) == ("neumann-admin", name)
+def test_an_example_is_a_call_of_its_command(name: str) -> None:
+    line = EXAMPLES[name].partition("|")[0].removeprefix("source <(").removesuffix(")")
+    program, command, *words = shlex.split(line)
+    assert (program, command) == ("neumann-admin", name)
     group.commands[name].make_context(name, words)
 
 
@@ -62,7 +62,7 @@ def archived(server: Server) -> Iterator[Path]:
 
 
 def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[object]:
-    """A harmless call of that verb. It first returns what lies in aside/, then deletes something else."""
+    """A harmless call of that command. It first returns what is in aside/, then deletes something else."""
     kept = scratch / "i/aside/kept"
     if name == "aside-return":
         kept.mkdir(parents=True)
@@ -141,9 +141,9 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     return given.get(name, [])
 
 
-def test_every_verb_speaks_json(server: Server, archived: Path, ask: Admin, tmp_path: Path) -> None:
+def test_every_command_speaks_json(server: Server, archived: Path, online: Admin, tmp_path: Path) -> None:
     for name in EXAMPLES:
-        ended = ask(name, *words_of(name, server, archived, tmp_path), "--format", "json", "--quiet")
+        ended = online(name, *words_of(name, server, archived, tmp_path), "--format", "json", "--quiet")
         # Refused: archiving is set up, n9 has not joined, and the state is the only one.
         refused = name in ("archive-stop", "member-promote", "rejoin")
         assert ended.code == (RefusedByState.exit_code if refused else 0), (name, ended)
@@ -154,13 +154,13 @@ def test_every_verb_speaks_json(server: Server, archived: Path, ask: Admin, tmp_
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_the_completion_script_asks_this_program(admin: Admin, shell: str) -> None:
+def test_the_completion_script_calls_this_program(admin: Admin, shell: str) -> None:
     printed = admin("completion", shell)
     assert printed.code == 0
     assert COMPLETION_VARIABLE in printed.out and "neumann-admin" in printed.out
 
 
-def test_bash_completes_verbs_and_flags() -> None:
+def test_bash_completes_commands_and_flags() -> None:
     script = (
         f"source <({BIN}/neumann-admin completion bash)\n"
         + """
@@ -175,8 +175,8 @@ def test_bash_completes_verbs_and_flags() -> None:
     )
     environ = {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
     ended = subprocess.run(["bash", "-c", script], capture_output=True, text=True, env=environ)
-    verbs, flags = ended.stdout.splitlines()
-    assert set(verbs.split()) == {"cluster-status", "cluster-info"}
+    commands, flags = ended.stdout.splitlines()
+    assert set(commands.split()) == {"cluster-status", "cluster-info"}
     assert set(flags.split()) == {"--until-index", "--until-name"}
 
 
@@ -221,11 +221,11 @@ def test_a_bar_of_unknown_length_is_a_number() -> None:
     assert output.bar("exporting", 1500, output.UNKNOWN, 1.0) == "exporting  1,500"
 
 
-def test_verify_checksums_tells_how_far_it_is(server: Server, archived: Path) -> None:
-    told: list[tuple[int, int]] = []
-    verify_directory(RealDisk(), str(server.data_dir), lambda done, of: told.append((done, of)))
-    assert told == sorted(told) and told[-1][0] > 0
-    assert {of for _, of in told} == {told[0][1]} != {0}
+def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:
+    progress: list[tuple[int, int]] = []
+    verify_directory(RealDisk(), str(server.data_dir), lambda done, of: progress.append((done, of)))
+    assert progress == sorted(progress) and progress[-1][0] > 0
+    assert {of for _, of in progress} == {progress[0][1]} != {0}
 
 
 @pytest.mark.parametrize(("words", "code"), [((), 2), (("token-create", "x", "read"), 0)])

@@ -14,7 +14,7 @@ from tests.support.cli import NEUMANN, Server, run_admin, until
 from tests.support.process import StartFailed
 
 
-def test_a_node_serves_while_nobody_can_take_its_log(tmp_path: Path) -> None:
+def test_a_node_serves_while_its_log_is_not_writable(tmp_path: Path) -> None:
     """Bug: with a full disk under `neumann >> log` the node did not start, and its exit code was 120."""
     server = Server(tmp_path)
     with Path("/dev/full").open("wb") as full:
@@ -45,7 +45,7 @@ def test_closed_streams_are_no_files_of_the_data(tmp_path: Path) -> None:
     assert (streams, process.returncode) == (["/dev/null"] * 2, 0)
 
 
-def test_a_verb_needs_no_standard_streams() -> None:
+def test_a_command_needs_no_standard_streams() -> None:
     """Bug: `neumann-admin stats >&-` ended in a stack trace, and a file that it opened got what it said."""
     for closed, words, code in (
         (">&-", "--version", 0),
@@ -65,7 +65,7 @@ def test_a_refusal_keeps_its_exit_code_without_a_log() -> None:
 
 @pytest.mark.parametrize("address", ["[::1]", "[::]"])
 def test_the_admin_address_may_be_ipv6(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str) -> None:
-    """Bug: the verbs made `http://::1:9090` of it, which no program can read."""
+    """Bug: the commands made `http://::1:9090` of it, which no program can read."""
     server = Server(tmp_path)
     text = server.config.read_text().replace('admin_listen = "127.0.0.1', f'admin_listen = "{address}')
     server.config.write_text(f"{text}\n[security]\ninsecure = true\n")
@@ -107,7 +107,7 @@ def test_a_configuration_in_a_code_page_names_the_line(
     assert ended.code == 2 and f"{file}: line 2 is not UTF-8: save it as UTF-8" in ended.err
 
 
-def test_names_in_the_environment_without_effect_are_told(
+def test_names_in_the_environment_without_effect_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: with NEUMANN_DATA_DIR the data went elsewhere, without a word."""
@@ -122,11 +122,11 @@ def test_names_in_the_environment_without_effect_are_told(
 
 def test_systemd_learns_when_a_node_is_ready(tmp_path: Path) -> None:
     """Bug: `systemctl start` succeeded for a node that refused to run."""
-    place, config = tmp_path / "notify", Server(tmp_path).config
+    socket_path, config = tmp_path / "notify", Server(tmp_path).config
     words = [NEUMANN, "--config", config, "--bootstrap"]
-    environ = {"PATH": "/usr/bin:/bin", "NOTIFY_SOCKET": str(place)}
+    environ = {"PATH": "/usr/bin:/bin", "NOTIFY_SOCKET": str(socket_path)}
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-        notify.bind(str(place))
+        notify.bind(str(socket_path))
         notify.settimeout(20)
         with subprocess.Popen(words, env=environ) as process:
             try:
@@ -145,7 +145,7 @@ def test_systemd_learns_when_a_node_is_ready(tmp_path: Path) -> None:
 def test_a_broken_configuration_does_not_hide_a_running_node(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: str
 ) -> None:
-    """Bug: while somebody edited the file, no verb found the node that ran."""
+    """Bug: while an operator edited the file, no command found the node that ran."""
     broken = tmp_path / "config.toml"
     broken.write_bytes(server.config.read_bytes() + added.encode("latin-1"))
     ended = run_admin(("stats", "--config", broken), {}, monkeypatch)

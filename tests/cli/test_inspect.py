@@ -1,4 +1,4 @@
-"""`inspect` prints each kind of file, and says what is wrong with a damaged one."""
+"""`inspect` prints each kind of file, and reports what is wrong with a corrupt one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.campaigns.corruption.every import KINDS
 from tests.format.examples import JOURNAL
 from tests.support.cli import Admin
 
-TOLD_AS = {
+REPORTED_AS = {
     "sealed segment": "segment",
     "sealed segment above the manifest": "segment",
     "open segment": "segment",
@@ -47,22 +47,22 @@ def paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 def test_a_file_of_each_kind(admin: Admin, paths: dict[str, Path], kind: str) -> None:
     for words in ((), ("--entries",)):
         ended = admin("inspect", paths[kind], *words, "--format", "json")
-        assert (ended.code, ended.json["kind"]) == (0, TOLD_AS[kind])
+        assert (ended.code, ended.json["kind"]) == (0, REPORTED_AS[kind])
         assert len(admin("inspect", paths[kind], *words).out.splitlines()) > 2
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("offset", [0, 3, 9, 20, 40])
-def test_a_damaged_file_of_each_kind(
+def test_a_corrupt_file_of_each_kind(
     admin: Admin, paths: dict[str, Path], tmp_path: Path, kind: str, offset: int
 ) -> None:
-    """Bug: a file with damaged first bytes was "no file of neumann"."""
+    """Bug: a file with corrupt first bytes was "no file of neumann"."""
     copy = tmp_path / paths[kind].name
     data = bytearray(paths[kind].read_bytes())
     data[offset] ^= 16
     copy.write_bytes(data)
     ended = admin("inspect", copy, "--entries")
-    if TOLD_AS[kind] == "table" and offset < 8:
+    if REPORTED_AS[kind] == "table" and offset < 8:
         assert ended.code == 0, "the rows are read by the footer; verify-checksums finds it"
         return
     assert ended.code == 5
@@ -83,11 +83,11 @@ def test_inspect_lists_each_slot(admin: Admin, paths: dict[str, Path], tmp_path:
 
 
 def test_blocks_of_a_table(admin: Admin, paths: dict[str, Path]) -> None:
-    told = admin("inspect", paths["table"], "--format", "json").json
-    assert sum(block["rows"] for block in told["items"]) == told["rows"]
+    inspection = admin("inspect", paths["table"], "--format", "json").json
+    assert sum(block["rows"] for block in inspection["items"]) == inspection["rows"]
 
 
-def test_a_segment_in_the_wrong_place(admin: Admin, paths: dict[str, Path], tmp_path: Path) -> None:
+def test_a_misplaced_segment(admin: Admin, paths: dict[str, Path], tmp_path: Path) -> None:
     """Each frame is sound, but the header names another predecessor than the first frame."""
     first = paths["sealed segment"].read_bytes()
     other = paths["sealed segment above the manifest"].read_bytes()

@@ -32,17 +32,17 @@ def interrupt(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, *, before:
     monkeypatch.setattr(owner, name, run)
 
 
-def test_a_request_that_the_node_has(ask: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_that_the_node_has(online: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         interrupt(patch, http.client.HTTPConnection, "getresponse", before=True)
-        ended = ask("restore-point", "before-upgrade")
+        ended = online("restore-point", "before-upgrade")
     assert ended.code == 8
     assert "carries it out all the same" in ended.err
     shown = ended.err.rpartition("curl ")[2].strip()
 
     def is_listed() -> bool:
-        with urlopen(shown, timeout=20) as answer:
-            return b"before-upgrade" in answer.read()
+        with urlopen(shown, timeout=20) as response:
+            return b"before-upgrade" in response.read()
 
     until(is_listed)
 
@@ -50,8 +50,8 @@ def test_a_request_that_the_node_has(ask: Admin, monkeypatch: pytest.MonkeyPatch
 def test_a_restore_that_was_done(
     admin: Admin, archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = ("--data-dir", tmp_path / "new", "--node-id", "n1")
-    words = ("wal-replay", "--wal-dir", archive, "--until", "latest", *place)
+    destination = ("--data-dir", tmp_path / "new", "--node-id", "n1")
+    words = ("wal-replay", "--wal-dir", archive, "--until", "latest", *destination)
     with monkeypatch.context() as patch:
         interrupt(patch, swap, "swap_in", before=False)
         ended = admin(*words)

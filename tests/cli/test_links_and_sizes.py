@@ -25,10 +25,10 @@ def admin(*words: str | Path) -> Ended:
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The data directory of a stopped node."""
-    made = tmp_path_factory.mktemp("state") / "data"
-    begun = admin("init-cluster", "--bootstrap", "--data-dir", made, "--node-id", "n1", "--yes")
+    directory = tmp_path_factory.mktemp("state") / "data"
+    begun = admin("init-cluster", "--bootstrap", "--data-dir", directory, "--node-id", "n1", "--yes")
     assert begun.code == 0, begun.err
-    return made
+    return directory
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def lead_out(path: Path, outside: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["aside", "raft/wal"])
-def test_no_verb_changes_what_a_link_leads_to(data: Path, tmp_path: Path, name: str) -> None:
+def test_no_command_changes_what_a_link_leads_to(data: Path, tmp_path: Path, name: str) -> None:
     outside = tmp_path / "outside"
     (data / "aside/old/raft").mkdir(parents=True)
     lead_out(data / name, outside)
@@ -105,9 +105,12 @@ def test_a_sparse_file_takes_no_memory(data: Path) -> None:
     for path in (manifest, data / "raft/vote", segment, data / "raft/identity"):
         with path.open("wb") as file:
             file.truncate(HOLE_BYTES)
-        found = admin("verify-checksums", "--data-dir", data)
-        assert found.code == 5, found
-        assert path.name in found.out + found.err and "too many for what it is" in found.out + found.err
+        verified = admin("verify-checksums", "--data-dir", data)
+        assert verified.code == 5, verified
+        assert (
+            path.name in verified.out + verified.err
+            and "too many for what it is" in verified.out + verified.err
+        )
         path.unlink()
 
 

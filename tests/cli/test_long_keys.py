@@ -22,27 +22,27 @@ def keys_of(ended):
 
 
 @pytest.mark.parametrize("stem", ["k" * 8999, "京" * (KEY_BYTES_MAX // 3)], ids=["9000 bytes", "the limit"])
-def test_one_row(ask, stem):
+def test_one_row(online, stem):
     """A character outside ASCII triples in a URL."""
     key, table = f"{stem}a", f"one {len(stem)}"
-    since = ask("put", table, "first", "0", "--format", "json").json["revision"]
-    assert ask("put", table, key, "1", "--expires-in", "3600").code == 0
-    assert ask("get", table, key).json == 1
+    since = online("put", table, "first", "0", "--format", "json").json["revision"]
+    assert online("put", table, key, "1", "--expires-in", "3600").code == 0
+    assert online("get", table, key).json == 1
     bounds = ("--prefix", stem, "--start", key, "--stop", f"{stem}b")
-    assert keys_of(ask("scan", table, *bounds, "--format", "json")) == [key]
-    assert keys_of(ask("watch", table, "--prefix", key, "--since", since, "--limit", "1")) == [key]
-    assert keys_of(ask("export", table, "--prefix", key)) == [key]
-    assert ask("query", f'SELECT MAX(key) FROM "{table}"', "--format", "json").json["rows"] == [[key]]
-    assert ask("delete", table, key).code == 0
-    assert ask("get", table, key).code == 10
+    assert keys_of(online("scan", table, *bounds, "--format", "json")) == [key]
+    assert keys_of(online("watch", table, "--prefix", key, "--since", since, "--limit", "1")) == [key]
+    assert keys_of(online("export", table, "--prefix", key)) == [key]
+    assert online("query", f'SELECT MAX(key) FROM "{table}"', "--format", "json").json["rows"] == [[key]]
+    assert online("delete", table, key).code == 0
+    assert online("get", table, key).code == 10
 
 
-def test_more_rows_than_fit_in_a_page_or_a_request(ask, tmp_path):
+def test_more_rows_than_fit_in_a_page_or_a_request(online, tmp_path):
     name = "rows.csv"
     keys = [f"{'k' * 17_000}{number:04}" for number in range(1001)]
     lines = "".join(f'{{"key": "{key}", "value": 1}}\n' for key in keys)
-    assert ask("import", "-", "--table", name, stdin=lines.encode()).code == 0
-    assert keys_of(ask("scan", name, "--prefix", keys[0][:-4], "--format", "json")) == keys
-    assert ask("export", name, "--output", tmp_path / name, "--format", "json").json["rows"] == len(keys)
-    assert ask("delete-all", name, "--yes", "--format", "json").json == {"deleted": len(keys)}
-    assert ask("import", tmp_path / name, "--table", name, "--format", "json").json["written"] == len(keys)
+    assert online("import", "-", "--table", name, stdin=lines.encode()).code == 0
+    assert keys_of(online("scan", name, "--prefix", keys[0][:-4], "--format", "json")) == keys
+    assert online("export", name, "--output", tmp_path / name, "--format", "json").json["rows"] == len(keys)
+    assert online("delete-all", name, "--yes", "--format", "json").json == {"deleted": len(keys)}
+    assert online("import", tmp_path / name, "--table", name, "--format", "json").json["written"] == len(keys)

@@ -36,7 +36,7 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
     with server.running("--bootstrap"):
         for number in range(3):
             assert run_admin(("put", "t", f"k{number}", f'"{"x" * 100_000}"'), environ, monkeypatch).code == 0
-        made = run_admin(("snapshot", "--format", "json"), environ, monkeypatch).json
+        snapshot = run_admin(("snapshot", "--format", "json"), environ, monkeypatch).json
         wal, store = server.data_dir / "raft/wal", server.data_dir / "store"
         for _ in range(2):
             assert metric(server, "store_bytes") == size(store, "*.table") < 100_000
@@ -47,7 +47,7 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
             stats = run_admin(("stats", "--format", "json"), environ, monkeypatch).json
             assert (stats["store_bytes"], stats["wal_bytes"]) == (size(store, "*.table"), size(wal, "*.wal"))
             before = metric(server, "snapshot_last_success_timestamp_seconds")
-            assert metric(server, "snapshot_last_index") == made["index"]
+            assert metric(server, "snapshot_last_index") == snapshot["index"]
             server.stop()
             server.start()
         after = metric(server, "snapshot_last_success_timestamp_seconds")

@@ -1,4 +1,4 @@
-"""Every name that a row may have is reachable by every verb, and does no harm to a terminal."""
+"""Every name that a row may have is reachable by every command, and does no harm to a terminal."""
 
 from __future__ import annotations
 
@@ -32,38 +32,38 @@ NAMES = [
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_row_with_this_name(ask: Admin, name: str) -> None:
+def test_a_row_with_this_name(online: Admin, name: str) -> None:
     value = json.dumps(name)
-    assert ask("put", "--", name, name, value).code == 0
-    assert json.loads(ask("get", "--", name, name).out) == name
-    [line] = ask("scan", "--format", "json", "--", name).out.rstrip("\n").split("\n")
+    assert online("put", "--", name, name, value).code == 0
+    assert json.loads(online("get", "--", name, name).out) == name
+    [line] = online("scan", "--format", "json", "--", name).out.rstrip("\n").split("\n")
     assert json.loads(line)["key"] == name
     [line] = (
-        ask("scan", "--format", "json", "--start", name, "--prefix", name, "--", name)
+        online("scan", "--format", "json", "--start", name, "--prefix", name, "--", name)
         .out.rstrip("\n")
         .split("\n")
     )
     quoted = name.replace('"', '""')
-    found = ask("query", "--format", "json", f'SELECT key, value FROM "{quoted}"')
-    assert found.json["rows"] == [[name, name]]
-    assert ask("delete", "--", name, name).code == 0
-    assert ask("get", "--", name, name).code == 10
+    queried = online("query", "--format", "json", f'SELECT key, value FROM "{quoted}"')
+    assert queried.json["rows"] == [[name, name]]
+    assert online("delete", "--", name, name).code == 0
+    assert online("get", "--", name, name).code == 10
 
 
 STEERING = "\x1b]0;title\x07\x1b[2J\x9b1m\r\n\u202eabc"
 
 
-def test_nothing_that_is_stored_steers_a_terminal(ask: Admin, server: Server) -> None:
+def test_nothing_that_is_stored_steers_a_terminal(online: Admin, server: Server) -> None:
     """Bug: `scan` wrote the control characters of a key to the terminal."""
     name = f"k{STEERING}"
-    assert ask("put", "--", name, name, json.dumps({name: name}, ensure_ascii=False)).code == 0
+    assert online("put", "--", name, name, json.dumps({name: name}, ensure_ascii=False)).code == 0
     quoted = name.replace('"', '""')
-    assert ask("restore-point", "before").code == 0
-    assert ask("archive-flush").code == 0
-    assert ask("pause-writes", "--reason", name).code == 0
+    assert online("restore-point", "before").code == 0
+    assert online("archive-flush").code == 0
+    assert online("pause-writes", "--reason", name).code == 0
     try:
         shown = [
-            ask(*words)
+            online(*words)
             for form in ("text", "json")
             for words in (
                 ("get", "--format", form, "--", name, name),
@@ -80,7 +80,7 @@ def test_nothing_that_is_stored_steers_a_terminal(ask: Admin, server: Server) ->
             )
         ]
     finally:
-        assert ask("resume-writes").code == 0
+        assert online("resume-writes").code == 0
     lines = [line for ended in shown for line in (ended.out + ended.err).split("\n")]
     assert not [
         line for line in lines if any((ord(c) < 32 and c != "\t") or c in "\x7f\x9b\u202e" for c in line)

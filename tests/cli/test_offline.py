@@ -1,4 +1,4 @@
-"""The verbs that work on files: what they read, what they refuse, and what they change."""
+"""The commands that work on files: what they read, what they refuse, and what they change."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ from tests.support.cli import Admin, files, find, flip, run_admin
 )
 def test_every_kind_of_file_can_be_looked_into(admin: Admin, data: Path, pattern: str, kind: str) -> None:
     path = find(data, pattern)
-    told = admin("inspect", path, "--entries", "--format", "json")
-    assert told.code == 0
-    assert told.json["kind"] == kind
+    inspected = admin("inspect", path, "--entries", "--format", "json")
+    assert inspected.code == 0
+    assert inspected.json["kind"] == kind
     assert admin("inspect", path).out.startswith(kind + "\n")
 
 
@@ -60,13 +60,13 @@ def test_rows_of_a_table(admin: Admin, data: Path) -> None:
     assert {(item["table"], item["value_bytes"]) for item in items} == {("t", 1)}
 
 
-def test_damage_ends_an_inspection(admin: Admin, data: Path) -> None:
+def test_corruption_ends_an_inspection(admin: Admin, data: Path) -> None:
     path = find(data, "raft/wal/*.wal")
     flip(path, 200)
     assert admin("inspect", path).code == 5
 
 
-def test_what_is_no_file_of_ours(admin: Admin, tmp_path: Path) -> None:
+def test_a_file_of_another_program(admin: Admin, tmp_path: Path) -> None:
     (tmp_path / "x").write_text("hello")
     assert admin("inspect", tmp_path / "x").code == 2
     assert admin("inspect", tmp_path / "y").code == 10
@@ -78,8 +78,8 @@ def test_what_is_no_file_of_ours(admin: Admin, tmp_path: Path) -> None:
 
 
 def test_wal_list_names_a_gap(admin: Admin, archive: Path) -> None:
-    whole = admin("wal-list", "--wal-dir", archive, "--format", "json").json
-    assert (len(whole["windows"]), whole["wrong"]) == (1, [])
+    intact = admin("wal-list", "--wal-dir", archive, "--format", "json").json
+    assert (len(intact["windows"]), intact["wrong"]) == (1, [])
     sorted(archive.glob("*.wal"))[1].unlink()
     holed = admin("wal-list", "--wal-dir", archive, "--format", "json").json
     assert len(holed["log"]) == 2 and len(holed["windows"]) == 1
@@ -117,15 +117,15 @@ def replay(admin: Admin, archive: Path, target: Path, *words: object) -> object:
 def test_a_restore_to_a_point_and_again(admin: Admin, archive: Path, tmp_path: Path) -> None:
     target = tmp_path / "restored"
     words = ("wal-replay", "--wal-dir", archive, "--until-name", "half")
-    place = ("--data-dir", target, "--node-id", "n1")
+    options = ("--data-dir", target, "--node-id", "n1")
     plan = admin(*words, "--dry-run")
     assert plan.code == 0
     assert plan.out.splitlines()[0].startswith("snapshot ")
     assert not target.exists()
-    done = admin(*words, *place, "--format", "json").json["restored"]
+    done = admin(*words, *options, "--format", "json").json["restored"]
     assert (done["rows"], done["already"], done["aside"]) == (5, False, "")
     assert admin("verify-checksums", "--data-dir", target).code == 0
-    again = admin(*words, *place)
+    again = admin(*words, *options)
     assert again.out.startswith("already restored")
     assert admin("aside-list", "--data-dir", target).out == "nothing is set aside\n"
 
@@ -174,7 +174,7 @@ def test_a_restore_sets_aside_what_was_there(admin: Admin, archive: Path, data: 
     listed = admin("aside-list", "--data-dir", data, "--format", "json").json["aside"]
     assert [one["id"] for one in listed] == [done["aside"]]
     assert files(Path(listed[0]["path"]) / "raft") == before
-    assert admin("aside-return", done["aside"], "--data-dir", data).code == 2  # nobody confirms
+    assert admin("aside-return", done["aside"], "--data-dir", data).code == 2  # not confirmed
     returned = admin("aside-return", done["aside"], "--data-dir", data, "--yes", "--format", "json").json
     assert files(data / "raft") == before
     assert admin("aside-delete", "another", "--data-dir", data, "--yes").code == 10
@@ -187,13 +187,13 @@ def test_the_plan_of_a_new_cluster_names_it(admin: Admin, archive: Path, tmp_pat
     another cluster."""
     target = tmp_path / "drill"
     words = ("wal-replay", "--wal-dir", archive, "--until", "latest", "--as-new-cluster")
-    place = ("--data-dir", target, "--node-id", "drill")
-    plan = admin(*words, *place, "--dry-run")
+    options = ("--data-dir", target, "--node-id", "drill")
+    plan = admin(*words, *options, "--dry-run")
     assert "becomes    a new cluster, timeline 1, sole voter drill" in plan.out.splitlines()
-    old = admin(*words, *place, "--dry-run", "--format", "json").json["plan"]["cluster_id"]
-    told = {line[:10].rstrip(): line[11:] for line in admin(*words, *place).out.splitlines()}
-    assert re.match("cluster [0-9a-f]{32}, timeline 1-", told["is now"]) and old not in told["is now"]
-    assert "archive-check --begin" in told["next"] and "join" not in told["next"]
+    old = admin(*words, *options, "--dry-run", "--format", "json").json["plan"]["cluster_id"]
+    report = {line[:10].rstrip(): line[11:] for line in admin(*words, *options).out.splitlines()}
+    assert re.match("cluster [0-9a-f]{32}, timeline 1-", report["is now"]) and old not in report["is now"]
+    assert "archive-check --begin" in report["next"] and "join" not in report["next"]
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_targets_that_are_not_in_the_archive(
         assert not target.exists()
 
 
-def test_a_gap_and_damage_have_their_own_exit_codes(admin: Admin, archive: Path, tmp_path: Path) -> None:
+def test_a_gap_and_corruption_have_their_own_exit_codes(admin: Admin, archive: Path, tmp_path: Path) -> None:
     words = ("wal-replay", "--wal-dir", archive, "--until", "latest", "--dry-run")
     second = sorted(archive.glob("*.wal"))[1]
     content = second.read_bytes()
@@ -288,8 +288,8 @@ def test_a_data_directory_may_be_a_mount_of_its_own(admin: Admin, archive: Path,
     ended = admin("init-cluster", "--bootstrap", "--data-dir", tmp_path / "new", "--node-id", "n1")
     assert ended.code == 0, ended.err
     assert look(RealDisk(), Paths(str(tmp_path / "new"))).foreign == ()
-    place = ("--wal-dir", archive, "--until", "latest", "--yes")
-    assert admin("wal-replay", *place, "--to", tmp_path / "restored").code == 0
+    options = ("--wal-dir", archive, "--until", "latest", "--yes")
+    assert admin("wal-replay", *options, "--to", tmp_path / "restored").code == 0
     assert (tmp_path / "restored" / "lost+found").is_dir()
 
 

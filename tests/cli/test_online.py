@@ -1,4 +1,4 @@
-"""The verbs that ask a server, against a real one."""
+"""The commands that need a server, against a real one."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ from tests.support import remotes
 from tests.support.cli import Admin, Ended, Server, run_admin
 
 
-def test_put_get_delete(ask: Admin) -> None:
-    put = ask("put", "cities", "berlin", '{"population": 3426354}')
+def test_put_get_delete(online: Admin) -> None:
+    put = online("put", "cities", "berlin", '{"population": 3426354}')
     assert put.code == 0
     revision = int(put.out.split()[1])
-    assert ask("get", "cities", "berlin").out == '{"population": 3426354}\n'
-    row = ask("get", "cities", "berlin", "--format", "json").json
+    assert online("get", "cities", "berlin").out == '{"population": 3426354}\n'
+    row = online("get", "cities", "berlin", "--format", "json").json
     assert (row["table"], row["key"], row["revision"]) == ("cities", "berlin", revision)
     assert row["value"] == {"population": 3426354}
-    assert ask("delete", "cities", "berlin", "--if-revision", revision).code == 0
-    absent = ask("get", "cities", "berlin")
+    assert online("delete", "cities", "berlin", "--if-revision", revision).code == 0
+    absent = online("get", "cities", "berlin")
     assert (absent.code, absent.out) == (10, "")
     assert absent.err == "neumann-admin: there is no row cities/berlin\n"
 
 
-def test_negative_numbers(ask: Admin) -> None:
+def test_negative_numbers(online: Admin) -> None:
     """Bug: they were taken for options."""
     for number in ("-5", "-0.5", "-1e3"):
-        assert ask("put", "negative", number, number, "--if-absent").code == 0
-        assert ask("get", "negative", number).out == f"{json.loads(number)}\n"
-    assert len(ask("scan", "negative", "--start", "-5").out.splitlines()) == 1
-    assert "not in the range" in ask("put", "negative", "k", "-5", "--if-revision", "-5").err
+        assert online("put", "negative", number, number, "--if-absent").code == 0
+        assert online("get", "negative", number).out == f"{json.loads(number)}\n"
+    assert len(online("scan", "negative", "--start", "-5").out.splitlines()) == 1
+    assert "not in the range" in online("put", "negative", "k", "-5", "--if-revision", "-5").err
 
 
-def test_common_options_before_the_verb(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_common_options_before_the_command(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: they were unknown there."""
     words = ("--admin", server.url, "--quiet", "--format=json", "tables", "--stale")
     assert "tables" in run_admin(words, {}, monkeypatch).json
@@ -42,71 +42,71 @@ def test_common_options_before_the_verb(server: Server, monkeypatch: pytest.Monk
     assert misplaced.code == 2 and "--stale" in misplaced.err
 
 
-def test_tables(ask: Admin) -> None:
-    ask("put", "a table", "k", "1")
-    assert "a table" in ask("tables").out.splitlines()
+def test_tables(online: Admin) -> None:
+    online("put", "a table", "k", "1")
+    assert "a table" in online("tables").out.splitlines()
 
 
-def test_conditions(ask: Admin) -> None:
-    assert ask("put", "conditions", "k", "1", "--if-absent").code == 0
-    refused = ask("put", "conditions", "k", "2", "--if-absent")
+def test_conditions(online: Admin) -> None:
+    assert online("put", "conditions", "k", "1", "--if-absent").code == 0
+    refused = online("put", "conditions", "k", "2", "--if-absent")
     assert refused.code == 9
     assert "nothing was written" in refused.err
-    assert ask("put", "conditions", "k", "2", "--if-revision", "1").code == 9
-    assert ask("put", "conditions", "k", "2", "--if-revision", "1", "--if-absent").code == 2
-    assert ask("get", "conditions", "k").out == "1\n"
+    assert online("put", "conditions", "k", "2", "--if-revision", "1").code == 9
+    assert online("put", "conditions", "k", "2", "--if-revision", "1", "--if-absent").code == 2
+    assert online("get", "conditions", "k").out == "1\n"
 
 
-def test_values_that_are_no_json(ask: Admin) -> None:
-    refused = ask("put", "t", "k", "Berlin")
+def test_values_that_are_no_json(online: Admin) -> None:
+    refused = online("put", "t", "k", "Berlin")
     assert refused.code == 2
     assert "quotes" in refused.err
-    assert ask("put", "t", "k", "NaN").code == 2
-    assert ask("put", "t", "k", '{"host_id": 9085e20999}').code == 2
-    assert ask("get", "t", "k").code == 10
+    assert online("put", "t", "k", "NaN").code == 2
+    assert online("put", "t", "k", '{"host_id": 9085e20999}').code == 2
+    assert online("get", "t", "k").code == 10
 
 
-def test_a_value_above_every_limit(ask: Admin) -> None:
+def test_a_value_above_every_limit(online: Admin) -> None:
     """Bug: 200 MB were sent for 15 s, and then the connection broke."""
-    refused = ask("put", "t", "k", stdin=b'"' + b"x" * (17 << 20) + b'"')
+    refused = online("put", "t", "k", stdin=b'"' + b"x" * (17 << 20) + b'"')
     assert (refused.code, refused.out) == (2, "")
     assert "a value of more than 16777216 bytes" in refused.err
 
 
-def test_a_value_from_a_file_as_windows_saves_it(ask: Admin) -> None:
+def test_a_value_from_a_file_as_windows_saves_it(online: Admin) -> None:
     text = '{"name": "Zürich"}\r\n'
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
-        assert ask("put", "t", encoding, stdin=text.encode(encoding)).code == 0
-        assert ask("get", "t", encoding).json == {"name": "Zürich"}
+        assert online("put", "t", encoding, stdin=text.encode(encoding)).code == 0
+        assert online("get", "t", encoding).json == {"name": "Zürich"}
 
 
-def test_keys_with_slashes_and_other_scripts(ask: Admin) -> None:
+def test_keys_with_slashes_and_other_scripts(online: Admin) -> None:
     for key in ("a/b", "a b", "京", "?x=1#y", "%2F"):
-        assert ask("put", "odd keys", key, json.dumps(key)).code == 0
-        assert ask("get", "odd keys", key).out == json.dumps(key, ensure_ascii=False) + "\n"
+        assert online("put", "odd keys", key, json.dumps(key)).code == 0
+        assert online("get", "odd keys", key).out == json.dumps(key, ensure_ascii=False) + "\n"
 
 
-def test_scan(ask: Admin) -> None:
+def test_scan(online: Admin) -> None:
     for number in range(5):
-        ask("put", "scanned", f"k{number}", str(number))
-    assert [line.split("\t")[0] for line in ask("scan", "scanned").out.splitlines()] == [
+        online("put", "scanned", f"k{number}", str(number))
+    assert [line.split("\t")[0] for line in online("scan", "scanned").out.splitlines()] == [
         f"k{number}" for number in range(5)
     ]
-    lines = ask("scan", "scanned", "--reverse", "--limit", "2", "--format", "json").out.splitlines()
+    lines = online("scan", "scanned", "--reverse", "--limit", "2", "--format", "json").out.splitlines()
     assert [json.loads(line)["value"] for line in lines] == [4, 3]
-    found = ask("scan", "scanned", "--start", "k1", "--stop", "k3").out
-    assert [line.split("\t")[2] for line in found.splitlines()] == ["1", "2"]
-    assert ask("scan", "scanned", "--prefix", "x").out.strip() == ""
+    scanned = online("scan", "scanned", "--start", "k1", "--stop", "k3").out
+    assert [line.split("\t")[2] for line in scanned.splitlines()] == ["1", "2"]
+    assert online("scan", "scanned", "--prefix", "x").out.strip() == ""
 
 
-def test_cluster_info_is_always_json(ask: Admin, tmp_path: Path) -> None:
-    info = ask("cluster-info").json
+def test_cluster_info_is_always_json(online: Admin, tmp_path: Path) -> None:
+    info = online("cluster-info").json
     assert info["members"][0]["node_id"] == "n1"
-    written = ask("cluster-info", "--output", tmp_path / "metadata.json")
+    written = online("cluster-info", "--output", tmp_path / "metadata.json")
     assert (written.code, written.out) == (0, "")
     assert json.loads((tmp_path / "metadata.json").read_text())["cluster_id"] == info["cluster_id"]
-    assert ask("cluster-info", "--output", "s3://backups/metadata.json").code == 2
-    assert ask("cluster-info", "--output", tmp_path / "missing" / "x").code == 1
+    assert online("cluster-info", "--output", "s3://backups/metadata.json").code == 2
+    assert online("cluster-info", "--output", tmp_path / "missing" / "x").code == 1
 
 
 def test_cluster_info_on_another_host(
@@ -116,23 +116,23 @@ def test_cluster_info_on_another_host(
     with remotes.ssh_host(tmp_path) as host:
         environ = {"NEUMANN_ADMIN": server.url, **host.environ}
 
-        def ask(*words: object) -> Ended:
+        def online(*words: object) -> Ended:
             return run_admin(("cluster-info", *words), environ, monkeypatch)
 
         for _ in range(2):
-            assert ask("--output", f"{remotes.ALIAS}:{tmp_path}/metadata.json")[:2] == (0, "")
+            assert online("--output", f"{remotes.ALIAS}:{tmp_path}/metadata.json")[:2] == (0, "")
         written = json.loads((tmp_path / "metadata.json").read_text())
-        assert written["cluster_id"] == ask().json["cluster_id"]
+        assert written["cluster_id"] == online().json["cluster_id"]
         assert not (tmp_path / "metadata.json.tmp").exists()
-        refused = ask("--output", f"{remotes.ALIAS}:{tmp_path}/missing/x")
+        refused = online("--output", f"{remotes.ALIAS}:{tmp_path}/missing/x")
         assert refused.code == 1 and "missing/x can't be written" in refused.err
 
 
 def test_cluster_info_in_the_home_of_another_host(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Bug: the verb wrote `HOST:FILE` and then failed an assertion. It wanted to sync the file's directory,
-    whose name is "" and therefore on no host."""
+    """Bug: the command wrote `HOST:FILE` and then failed an assertion. It wanted to sync the file's
+    directory, whose name is "" and therefore on no host."""
     with remotes.ssh_host(tmp_path) as host:
         keys = tmp_path / "authorized_keys"
         keys.write_text(f'command="cd {tmp_path} && eval \\"$SSH_ORIGINAL_COMMAND\\"" {keys.read_text()}')
@@ -142,99 +142,99 @@ def test_cluster_info_in_the_home_of_another_host(
     assert json.loads((tmp_path / "metadata.json").read_text())["node_id"] == "n1"
 
 
-def test_cluster_status(ask: Admin) -> None:
-    status = ask("cluster-status", "--wait", "10", "--for", "voters=1")
+def test_cluster_status(online: Admin) -> None:
+    status = online("cluster-status", "--wait", "10", "--for", "voters=1")
     assert status.code == 0
     first, second, *_ = status.out.splitlines()
     assert first.startswith("SAFE     single node, no redundancy; if all are lost: ")
     assert second.split()[:2] == ["n1", "leader"]
-    assert ask("cluster-status", "--format", "json").json["verdict"] == "SAFE"
-    assert ask("cluster-status", "--wait", "0.1", "--for", "voters=3").code == 8
-    assert ask("cluster-status", "--for", "peace").code == 2
+    assert online("cluster-status", "--format", "json").json["verdict"] == "SAFE"
+    assert online("cluster-status", "--wait", "0.1", "--for", "voters=3").code == 8
+    assert online("cluster-status", "--for", "peace").code == 2
 
 
-def test_snapshot(ask: Admin) -> None:
-    ask("put", "t", "k", "1")
-    made = ask("snapshot", "--format", "json").json
-    assert made["durable_on"] == ["n1"]
-    listed = ask("snapshot-list", "--format", "json").json["snapshots"]
-    assert listed[0]["id"] == made["id"]
-    assert made["id"] in ask("snapshot-list").out
-    assert ask("snapshot", "--no-wait").code == 0
+def test_snapshot(online: Admin) -> None:
+    online("put", "t", "k", "1")
+    snapshot = online("snapshot", "--format", "json").json
+    assert snapshot["durable_on"] == ["n1"]
+    listed = online("snapshot-list", "--format", "json").json["snapshots"]
+    assert listed[0]["id"] == snapshot["id"]
+    assert snapshot["id"] in online("snapshot-list").out
+    assert online("snapshot", "--no-wait").code == 0
 
 
-def test_snapshot_list_of_a_directory(ask: Admin, server: Server, admin: Admin, tmp_path: Path) -> None:
-    made = ask("snapshot", "--format", "json").json
+def test_snapshot_list_of_a_directory(online: Admin, server: Server, admin: Admin, tmp_path: Path) -> None:
+    snapshot = online("snapshot", "--format", "json").json
     listed = admin("snapshot-list", "--dir", server.data_dir / "raft/snapshots", "--format", "json").json
-    assert made["id"] in [line["id"] for line in listed["snapshots"]]
+    assert snapshot["id"] in [line["id"] for line in listed["snapshots"]]
     assert admin("snapshot-list", "--dir", tmp_path).out == "no snapshots\n"
     assert admin("snapshot-list", "--dir", tmp_path / "missing").code == 10
 
 
-def test_pause_and_resume(ask: Admin) -> None:
-    paused = ask("pause-writes", "--max", "5m", "--reason", "tar")
+def test_pause_and_resume(online: Admin) -> None:
+    paused = online("pause-writes", "--max", "5m", "--reason", "tar")
     assert paused.code == 0
     assert "applied by n1" in paused.out
-    refused = ask("put", "t", "paused", "1")
+    refused = online("put", "t", "paused", "1")
     assert refused.code == 9
     assert "paused" in refused.err
-    assert ask("cluster-status").code == 1
-    assert ask("resume-writes").code == 0
-    again = ask("resume-writes")
+    assert online("cluster-status").code == 1
+    assert online("resume-writes").code == 0
+    again = online("resume-writes")
     assert (again.code, again.out) == (9, "")
-    assert ask("put", "t", "paused", "1").code == 0
-    assert ask("pause-writes", "--max", "soon").code == 2
+    assert online("put", "t", "paused", "1").code == 0
+    assert online("pause-writes", "--max", "soon").code == 2
 
 
-def test_restore_point_and_flush(ask: Admin, server: Server) -> None:
-    ask("cluster-status", "--wait", "10", "--for", "healthy")
-    named = ask("restore-point", "here", "--format", "json")
+def test_restore_point_and_flush(online: Admin, server: Server) -> None:
+    online("cluster-status", "--wait", "10", "--for", "healthy")
+    named = online("restore-point", "here", "--format", "json")
     assert named.code == 0 and named.json["archived"] is True
-    assert ask("restore-point", "there", "--no-wait").code == 0
-    assert ask("restore-point", "here").code == 9
-    flushed = ask("archive-flush", "--timeout", "20", "--format", "json")
+    assert online("restore-point", "there", "--no-wait").code == 0
+    assert online("restore-point", "here").code == 9
+    flushed = online("archive-flush", "--timeout", "20", "--format", "json")
     assert flushed.code == 0, flushed.err
-    listed = ask("wal-list", "--wal-dir", server.archive, "--format", "json").json
+    listed = online("wal-list", "--wal-dir", server.archive, "--format", "json").json
     assert [point["name"] for point in listed["restore_points"]] == ["here", "there"]
     assert listed["windows"][0]["last_index"] >= flushed.json["archived_through"]
     assert listed["wrong"] == []
 
 
-def test_stats_begin_with_the_rows(ask: Admin) -> None:
-    first = ask("stats").out.splitlines()[0].split()
+def test_stats_begin_with_the_rows(online: Admin) -> None:
+    first = online("stats").out.splitlines()[0].split()
     assert first[0] == "total_entries"
-    assert int(first[1]) == ask("stats", "--format", "json").json["total_entries"]
+    assert int(first[1]) == online("stats", "--format", "json").json["total_entries"]
 
 
-def test_verify_checksums_beside_the_server(ask: Admin, server: Server) -> None:
+def test_verify_checksums_beside_the_server(online: Admin, server: Server) -> None:
     for number in range(20):
-        ask("put", "t", f"v{number}", "1")
-    report = ask("verify-checksums", "--data-dir", server.data_dir)
+        online("put", "t", f"v{number}", "1")
+    report = online("verify-checksums", "--data-dir", server.data_dir)
     assert report.code == 0, report.out
     assert report.out.splitlines()[-1] == "no corruption found"
 
 
-def test_a_restore_over_a_running_server_is_refused(ask: Admin, server: Server) -> None:
-    ask("archive-flush", "--timeout", "20")
+def test_a_restore_over_a_running_server_is_refused(online: Admin, server: Server) -> None:
+    online("archive-flush", "--timeout", "20")
     words = ("wal-replay", "--wal-dir", server.archive, "--until", "latest", "--config", server.config)
-    assert ask(*words, "--dry-run").code == 0
-    refused = ask(*words)
+    assert online(*words, "--dry-run").code == 0
+    refused = online(*words)
     assert refused.code == 7
-    last_copy = ask("rejoin", "--config", server.config, "--yes")
+    last_copy = online("rejoin", "--config", server.config, "--yes")
     assert last_copy.code == 9 and "only voter" in last_copy.err
-    assert ask("put", "t", "still", "1").code == 0
+    assert online("put", "t", "still", "1").code == 0
 
 
-def test_members_are_added_listed_and_removed(ask: Admin) -> None:
-    assert ask("member-promote", "n9").code == 10
-    only = ask("member-remove", "n1")
+def test_members_are_added_listed_and_removed(online: Admin) -> None:
+    assert online("member-promote", "n9").code == 10
+    only = online("member-remove", "n1")
     assert only.code == 9 and "only voter" in only.err
-    added = ask("member-add", "n9=127.0.0.1:9")
+    added = online("member-add", "n9=127.0.0.1:9")
     assert added.code == 0 and "has not joined yet" in added.out and "start n9" in added.out
-    assert ask("member-add", "n9=127.0.0.1:9").code == 9
-    assert ask("member-promote", "n9").code == 9
-    listed = ask("member-list", "--format", "json").json
+    assert online("member-add", "n9=127.0.0.1:9").code == 9
+    assert online("member-promote", "n9").code == 9
+    listed = online("member-list", "--format", "json").json
     assert [(line["node_id"], line["joined"]) for line in listed["members"]] == [("n1", True), ("n9", False)]
-    removed = ask("member-remove", "n9")
+    removed = online("member-remove", "n9")
     assert removed.code == 0 and removed.out.splitlines()[-1] == "removed  n9"
-    assert ask("leader-transfer", "--to", "n1").out.startswith("n1 is the leader")
+    assert online("leader-transfer", "--to", "n1").out.startswith("n1 is the leader")

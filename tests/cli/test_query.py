@@ -1,4 +1,4 @@
-"""The verb query: at a running server, on its directory, and on a snapshot of a stopped one."""
+"""The command query: at a running server, on its directory, and on a snapshot of a stopped one."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def cities(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def ask(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
+def online(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
     return lambda *words: run_admin(words, {"NEUMANN_ADMIN": cities.url}, monkeypatch)
 
 
-def test_a_count(ask: Admin) -> None:
-    ended = ask("query", "SELECT COUNT(*) FROM cities")
+def test_a_count(online: Admin) -> None:
+    ended = online("query", "SELECT COUNT(*) FROM cities")
     assert (ended.code, ended.out) == (0, "COUNT(*)\n       3\n")
     assert ended.err.startswith("1 rows at index ")
-    assert ask("query", "SELECT COUNT(*) FROM cities", "--quiet", "--stale").err == ""
+    assert online("query", "SELECT COUNT(*) FROM cities", "--quiet", "--stale").err == ""
 
 
-def test_a_table_for_people(ask: Admin) -> None:
-    ended = ask("query", "SELECT population, name, x'ff' AS b FROM cities ORDER BY key")
+def test_a_table_for_people(online: Admin) -> None:
+    ended = online("query", "SELECT population, name, x'ff' AS b FROM cities ORDER BY key")
     assert ended.out.splitlines() == [
         "population  name               b",
         "   3426354  Berlin             base64:/w==",
@@ -52,31 +52,31 @@ def test_a_table_for_people(ask: Admin) -> None:
     ]
 
 
-def test_json(ask: Admin) -> None:
-    ended = ask("query", "SELECT key, population FROM cities WHERE key = 'ulm'", "--format", "json").json
+def test_json(online: Admin) -> None:
+    ended = online("query", "SELECT key, population FROM cities WHERE key = 'ulm'", "--format", "json").json
     assert (ended["columns"], ended["rows"]) == (["key", "population"], [["ulm", 120_451]])
     assert ended["index"] > 2
 
 
-def test_refusals(ask: Admin) -> None:
-    ended = ask("query", "SELECT COUNT(*) FROM ...")
+def test_refusals(online: Admin) -> None:
+    ended = online("query", "SELECT COUNT(*) FROM ...")
     assert (ended.code, ended.out) == (2, "")
     assert "write a table's name in place of ...; tables here: cities\n" in ended.err
     assert ended.err.count("\n") == 1
-    assert ask("query", "SELECT key FROM cities", "--rows-max", "2").code == 2
-    assert ask("query", "SELECT 1", "--data-dir", "/x", "--snapshot", "/y").code == 2
-    assert ask("query", "SELECT 1", "--stale", "--snapshot", "/y").code == 2
-    assert ask("query", "SELECT 1", "--snapshot", "/nowhere").code == 10
-    assert ask("query", "SELECT 1", "--data-dir", "/nowhere").code == 10
+    assert online("query", "SELECT key FROM cities", "--rows-max", "2").code == 2
+    assert online("query", "SELECT 1", "--data-dir", "/x", "--snapshot", "/y").code == 2
+    assert online("query", "SELECT 1", "--stale", "--snapshot", "/y").code == 2
+    assert online("query", "SELECT 1", "--snapshot", "/nowhere").code == 10
+    assert online("query", "SELECT 1", "--data-dir", "/nowhere").code == 10
 
 
-def test_a_hidden_field_is_pointed_out(ask, admin, cities):
+def test_a_hidden_field_is_pointed_out(online, admin, cities):
     sql = "SELECT key FROM cities WHERE time = 'CET'"
-    for run, words in ((ask, ()), (admin, ("--data-dir", cities.data_dir))):
+    for run, words in ((online, ()), (admin, ("--data-dir", cities.data_dir))):
         ended = run("query", sql, "--quiet", *words)
         assert ended.code == 0 and "_time" in ended.err
         assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
-    ended = ask("query", sql.replace("time", "_time"), "--quiet")
+    ended = online("query", sql.replace("time", "_time"), "--quiet")
     assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
 
 
@@ -86,7 +86,7 @@ def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, ci
     assert "later writes are not included" in ended.err
 
 
-def test_a_snapshot_wherever_it_lies(admin: Admin, cities: Server, tmp_path: Path) -> None:
+def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Path) -> None:
     newest = max((cities.data_dir / "raft/snapshots").glob("[0-9]*"), key=lambda path: path.stat().st_mtime)
     copy = tmp_path / "copy"
     copy.mkdir()

@@ -16,13 +16,13 @@ from tests.support.cli import Admin, Server, until
 
 
 @pytest.fixture
-def ask(ask: Admin, server: Server) -> Iterator[Admin]:
-    """`ask` as elsewhere; at the end the server gets its first configuration back."""
+def online(online: Admin, server: Server) -> Iterator[Admin]:
+    """`online` as elsewhere; at the end the server gets its first configuration back."""
     before = server.config.read_text()
-    yield ask
+    yield online
     server.config.write_text(before)
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: ask("reload").out == "nothing has changed\n")
+    until(lambda: online("reload").out == "nothing has changed\n")
 
 
 def edit(server: Server, old: str, new: str) -> None:
@@ -31,53 +31,53 @@ def edit(server: Server, old: str, new: str) -> None:
     server.config.write_text(text.replace(old, new))
 
 
-def test_nothing_has_changed(ask: Admin) -> None:
-    ended = ask("reload")
+def test_nothing_has_changed(online: Admin) -> None:
+    ended = online("reload")
     assert (ended.code, ended.out) == (0, "nothing has changed\n")
 
 
-def test_the_archive_goes_on_at_another_place(ask: Admin, server: Server, tmp_path: Path) -> None:
+def test_archiving_continues_at_another_location(online: Admin, server: Server, tmp_path: Path) -> None:
     edit(server, f"cp %p {server.archive}/%f", f"cp %p {tmp_path}/%f")
     edit(server, "archive_timeout = 600", "archive_timeout = 0.2")
-    reply = ask("reload", "--format", "json").json
+    reply = online("reload", "--format", "json").json
     assert [change["key"] for change in reply["changed"]] == [
         "[wal] archive_command",
         "[wal] archive_timeout",
     ]
     assert (reply["changed"][1]["running"], reply["changed"][1]["given"]) == (600.0, 0.2)
     assert reply["needs_restart"] == []
-    assert ask("put", "t", "k", "1").code == 0
+    assert online("put", "t", "k", "1").code == 0
     until(lambda: bool(list(tmp_path.glob("*.wal"))))
-    status = ask("cluster-status", "--format", "json").json
+    status = online("cluster-status", "--format", "json").json
     assert status["archive"]["command"] == "<hidden>"
 
 
-def test_a_repaired_archive_command_is_tried_at_once(ask: Admin, server: Server) -> None:
+def test_a_repaired_archive_command_is_tried_immediately(online: Admin, server: Server) -> None:
     edit(server, "cp %p", "false %p")
-    assert ask("reload").code == 0
-    assert ask("put", "t", "k", "2").code == 0
-    assert ask("archive-flush", "--timeout", "3").code == 8
+    assert online("reload").code == 0
+    assert online("put", "t", "k", "2").code == 0
+    assert online("archive-flush", "--timeout", "3").code == 8
     edit(server, "false %p", "cp %p")
-    assert ask("reload").code == 0
-    assert ask("archive-flush", "--timeout", "10").code == 0
+    assert online("reload").code == 0
+    assert online("archive-flush", "--timeout", "10").code == 0
 
 
-def test_keys_that_need_a_restart_are_named_each_time(ask: Admin, server: Server) -> None:
+def test_keys_that_need_a_restart_are_named_each_time(online: Admin, server: Server) -> None:
     edit(server, "heartbeat_ms = 20", "heartbeat_ms = 25")
     edit(server, "[raft]", "[store]\nscrub_bytes_per_s = 1000000\ncache_bytes_max = 1\n[raft]")
-    first = ask("reload", "--format", "json").json
+    first = online("reload", "--format", "json").json
     waiting = ["[raft] heartbeat_ms", "[store] cache_bytes_max"]
     assert [change["key"] for change in first["changed"]] == ["[store] scrub_bytes_per_s"]
     assert [change["key"] for change in first["needs_restart"]] == waiting
-    again = ask("reload")
+    again = online("reload")
     assert again.out.splitlines()[0] == "needs a restart  [raft] heartbeat_ms  20 -> 25"
     assert "changed" not in again.out
-    rate = ask("verify-checksums", "--format", "json").json["bytes_per_s"]
+    rate = online("verify-checksums", "--format", "json").json["bytes_per_s"]
     assert rate == 1_000_000
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "expected"),
     [
         ("archive_timeout = 600", "archive_timeout = 5\narchive_timeuot = 1", "archive_timeuot"),
         ("archive_timeout = 600", "archive_timeout = -1", "archive_timeout"),
@@ -87,55 +87,55 @@ def test_keys_that_need_a_restart_are_named_each_time(ask: Admin, server: Server
     ],
 )
 def test_what_a_start_would_refuse_changes_nothing(
-    ask: Admin, server: Server, old: str, new: str, said: str
+    online: Admin, server: Server, old: str, new: str, expected: str
 ) -> None:
     before = server.config.read_text()
     edit(server, old, new)
-    refused = ask("reload")
+    refused = online("reload")
     assert (refused.code, refused.out) == (2, "")
-    assert said in refused.err and refused.err.count("\n") == 1
+    assert expected in refused.err and refused.err.count("\n") == 1
     refusals = server.log.read_text().count("stays as it was")
     os.kill(server.pid, signal.SIGHUP)
     until(lambda: server.log.read_text().count("stays as it was") > refusals)
     server.config.write_text(before)
-    assert ask("reload").out == "nothing has changed\n"
+    assert online("reload").out == "nothing has changed\n"
     server.config.rename(server.config.with_suffix(".away"))
-    missing = ask("reload")
+    missing = online("reload")
     server.config.with_suffix(".away").rename(server.config)
     assert missing.code == 2 and "can't be read" in missing.err
 
 
-def test_a_new_token_is_needed_at_once(ask: Admin, server: Server, tmp_path: Path) -> None:
-    """Bug: a new token in the same file was taken, but the answer said that nothing had changed."""
+def test_a_new_token_is_needed_immediately(online: Admin, server: Server, tmp_path: Path) -> None:
+    """Bug: a new token in the same file was taken, but the response said that nothing had changed."""
     token = tmp_path / "token"
     token.write_text("first\n")
     with server.config.open("a") as file:
         file.write(f"\n[security]\ntoken_file = '{token}'\n")
-    assert ask("reload").code == 0
-    assert ask("stats").code == 2
-    assert ask("stats", "--token-file", token).code == 0
+    assert online("reload").code == 0
+    assert online("stats").code == 2
+    assert online("stats", "--token-file", token).code == 0
     old = tmp_path / "old"
     old.write_text("first\n")
     token.write_text("second\n", encoding="utf-16")  # as PowerShell does
-    changed = ask("reload", "--token-file", old)
+    changed = online("reload", "--token-file", old)
     assert (changed.code, changed.out) == (
         0,
         f'changed          [security] token_file  what "{token}" holds\n',
     )
     assert "second" not in server.log.read_text()
-    assert ask("reload", "--token-file", token).out == "nothing has changed\n"
-    assert ask("stats", "--token-file", old).code == 2
-    assert ask("stats", "--token-file", token).code == 0
+    assert online("reload", "--token-file", token).out == "nothing has changed\n"
+    assert online("stats", "--token-file", old).code == 2
+    assert online("stats", "--token-file", token).code == 0
 
 
-def test_a_signal_does_the_same(ask: Admin, server: Server) -> None:
+def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
     with server.config.open("a") as file:
         file.write("\n[log]\nformat = 'json'\n[snapshot]\nkeep_newest = 5\n")
     os.kill(server.pid, signal.SIGHUP)
     until(lambda: "keep_newest" in server.log.read_text())
     line = next(line for line in server.log.read_text().splitlines() if "keep_newest" in line)
     assert json.loads(line)["message"] == "[snapshot] keep_newest is 5 now, and was 3"
-    assert ask("put", "t", "k", "3").code == 0
+    assert online("put", "t", "k", "3").code == 0
 
 
 def test_a_signal_while_it_starts_is_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,11 +26,11 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
     assert insecure_settings(configured(insecure=True)) == []
     [line] = insecure_settings(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
     assert "any client that reaches port 7878 or 9090 can read, write and administer" in line
-    found = insecure_settings(
+    warnings = insecure_settings(
         configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token))
     )
-    assert [line.partition(" ")[0] for line in found] == ["insecure", "other", "the"]
-    assert "port 7878 can" in found[0] and f"chmod 600 {token}" in found[1] and "openssl" in found[2]
+    assert [line.partition(" ")[0] for line in warnings] == ["insecure", "other", "the"]
+    assert "port 7878 can" in warnings[0] and f"chmod 600 {token}" in warnings[1] and "openssl" in warnings[2]
     token.write_text("0123456789abcdef\n")
     token.chmod(0o600)
     assert insecure_settings(configured(token_file=str(token))) == []

@@ -7,20 +7,20 @@ import pytest
 from neumann.cli import status
 from neumann.cli.http_client import Reply
 from neumann.format.status import Problem, assess, down
-from tests.cli.test_coverage import alone, typed, write
+from tests.cli.test_coverage import alone, local_admin, write
 from tests.support.histories import segment_files
 
-__all__ = ["alone", "typed"]
+__all__ = ["alone", "local_admin"]
 
 
-def test_a_wait_includes_the_check_of_the_repository(alone, typed, tmp_path, monkeypatch):
+def test_a_wait_includes_the_check_of_the_repository(alone, local_admin, tmp_path, monkeypatch):
     """Bug: the wait ended at the leader's SAFE, and the check then printed DEGRADED."""
     alone.start("--bootstrap")
-    write(typed, "a")
-    write(typed, "b")
+    write(local_admin, "a")
+    write(local_admin, "b")
     segment = segment_files(str(alone.archive))[0]
     held = segment.rename(tmp_path / "held")
-    expired = typed("cluster-status", "--wait", "0.3", "--format", "json")
+    expired = local_admin("cluster-status", "--wait", "0.3", "--format", "json")
     report = json.JSONDecoder().raw_decode(expired.out)[0]
     assert (expired.code, report["verdict"]) == (8, "DEGRADED")
     assert [problem["step"] for problem in report["problems"]] == ["repository"]
@@ -35,7 +35,7 @@ def test_a_wait_includes_the_check_of_the_repository(alone, typed, tmp_path, mon
 
     monkeypatch.setattr(status, "_read_repo", read_then_repair)
     monkeypatch.setattr(status, "_REPOSITORY_POLL_S", 0.01)
-    waited = typed("cluster-status", "--wait", "30")
+    waited = local_admin("cluster-status", "--wait", "30")
     assert (waited.code, waited.out.split()[0]) == (0, "SAFE")
     assert [result["is_good"] for result in results] == [False, True]
 

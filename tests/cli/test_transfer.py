@@ -49,36 +49,36 @@ def packed(db: neumann.sync.Store, table: str) -> dict[str, bytes]:
 
 
 def test_a_table_that_was_dropped_by_accident_comes_back(
-    server: Server, db: neumann.sync.Store, ask: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: Server, db: neumann.sync.Store, online: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From the moment before, while the server runs on. What was written since stays."""
+    """From the time before, while the server runs on. What was written since stays."""
     for start in range(0, len(CITIES), 500):
         db.batch([neumann.Put("cities", key, value) for key, value in [*CITIES.items()][start : start + 500]])
     before = packed(db, "cities")
-    time = ask("get", "cities", "city 02499", "--format", "json").json["time"]
-    assert "2,500 rows of cities? pass --yes" in ask("delete-all", "cities").err.replace(";", "")
+    time = online("get", "cities", "city 02499", "--format", "json").json["time"]
+    assert "2,500 rows of cities? pass --yes" in online("delete-all", "cities").err.replace(";", "")
     assert packed(db, "cities") == before
-    assert ask("delete-all", "cities", "--yes").out == "deleted 2,500 rows of cities\n"
+    assert online("delete-all", "cities", "--yes").out == "deleted 2,500 rows of cities\n"
     db.put("cities", "city 00001", "written since")
-    assert ask("archive-flush").code == 0
+    assert online("archive-flush").code == 0
 
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
     lost = tmp_path / "lost.jsonl"
     words = ("--wal-dir", server.archive, "--until", time, "--output", lost)
-    ended = ask("export", "cities", *words)
+    ended = online("export", "cities", *words)
     assert (ended.code, ended.out) == (0, f"2,500 rows in {lost}\n"), ended.err
     assert [path.name for path in tmp_path.iterdir()] == ["lost.jsonl"]
 
-    checked = ask("import", lost, "--dry-run")
+    checked = online("import", lost, "--dry-run")
     assert checked.out == "2,500 rows can be imported, 0 not; nothing was written\n"
     assert len(packed(db, "cities")) == 1
-    done = ask("import", lost)
+    done = online("import", lost)
     assert done.out == "2,499 rows written, 1 already there\n"
     assert packed(db, "cities") == {**before, "city 00001": pack_value("written since")}
-    again = ask("import", lost, "--format", "json").json
+    again = online("import", lost, "--format", "json").json
     assert again == {"written": 0, "kept": 2500, "refused": 0, "dry_run": False}
-    assert ask("import", lost, "--overwrite").out == "2,500 rows written\n"
+    assert online("import", lost, "--overwrite").out == "2,500 rows written\n"
     assert packed(db, "cities") == before
 
 
@@ -97,30 +97,30 @@ VALUES: dict[str, Any] = {
 }
 
 
-def test_every_value_survives(db: neumann.sync.Store, ask: Admin, server: Server, tmp_path: Path) -> None:
+def test_every_value_survives(db: neumann.sync.Store, online: Admin, server: Server, tmp_path: Path) -> None:
     db.batch([neumann.Put("values", key, value) for key, value in VALUES.items()])
     deep: list[Any] = []
     for _ in range(400):
         deep = [deep]
     db.put("values", "deep", deep)
     before = packed(db, "values")
-    assert ask("snapshot").code == 0
+    assert online("snapshot").code == 0
     for number, source in enumerate([(), ("--data-dir", server.data_dir)]):
         file = tmp_path / f"{number}.jsonl"
-        assert ask("export", "values", *source, "--output", file).code == 0
+        assert online("export", "values", *source, "--output", file).code == 0
         assert len(file.read_bytes().splitlines()) == len(before)
-        assert ask("import", file, "--table", f"copy {number}").code == 0
+        assert online("import", file, "--table", f"copy {number}").code == 0
         assert packed(db, f"copy {number}") == before
-    printed = ask("export", "values").out
+    printed = online("export", "values").out
     assert printed.encode() == (tmp_path / "0.jsonl").read_bytes()
 
 
-def test_get_prints_a_null_value(ask):
-    assert ask("put", "nulls", "k", "null").code == 0
-    assert ask("get", "nulls", "k")[:2] == (0, "null\n")
+def test_get_prints_a_null_value(online):
+    assert online("put", "nulls", "k", "null").code == 0
+    assert online("get", "nulls", "k")[:2] == (0, "null\n")
 
 
-def test_a_refused_row_harms_no_other(db: neumann.sync.Store, ask: Admin, tmp_path: Path) -> None:
+def test_a_refused_row_harms_no_other(db: neumann.sync.Store, online: Admin, tmp_path: Path) -> None:
     """Some are refused here, and those that are too large by the server, in the middle of a batch."""
     file = tmp_path / "mixed.jsonl"
     lines = [json.dumps({"table": "mixed", "key": f"k{number}", "value": number}) for number in range(100)]
@@ -131,7 +131,7 @@ def test_a_refused_row_harms_no_other(db: neumann.sync.Store, ask: Admin, tmp_pa
     lines[50] = json.dumps({"table": "mixed", "key": "large", "value": "x" * (2 << 20)})
     lines[60] = ""
     file.write_text("\n".join(lines))
-    ended = ask("import", file)
+    ended = online("import", file)
     assert (ended.code, ended.out) == (1, "94 rows written\n")
     *refused, last = ended.err.splitlines()
     assert sorted(int(line.partition("line ")[2].partition(":")[0]) for line in refused) == [
@@ -144,26 +144,26 @@ def test_a_refused_row_harms_no_other(db: neumann.sync.Store, ask: Admin, tmp_pa
     assert all(line.startswith(f"{file}, line ") for line in refused)
     assert last.startswith(f"neumann-admin: 5 rows of {file} refused; ")
     assert len(packed(db, "mixed")) == 94
-    told = json.loads(ask("import", file, "--format", "json").err.splitlines()[0])
-    assert (told["line"], told["file"]) == (11, str(file))
+    notice = json.loads(online("import", file, "--format", "json").err.splitlines()[0])
+    assert (notice["line"], notice["file"]) == (11, str(file))
 
 
-def test_a_missing_table_is_an_error(ask: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
+def test_a_missing_table_is_an_error(online: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.put("there", "k", 1)
-    ended = ask("export", "their", "--output", tmp_path / "file")
+    ended = online("export", "their", "--output", tmp_path / "file")
     assert ended.code == 10 and "their has no rows" in ended.err and "there" in ended.err
     assert [*tmp_path.iterdir()] == []
-    assert ask("export", "there", "--prefix", "x").code == 10
+    assert online("export", "there", "--prefix", "x").code == 10
 
 
-def test_data_dir_wins_over_the_node_in_the_environment(ask, db, tmp_path):
+def test_data_dir_wins_over_the_node_in_the_environment(online, db, tmp_path):
     db.put("chosen", "server", 1)
     with neumann.sync.open(tmp_path, shared=True) as embedded:
         embedded.put("chosen", "embedded", 1)
-        assert ask("export", "chosen", "--data-dir", tmp_path).json["key"] == "embedded"
-        assert ask("delete-all", "chosen", "--yes", "--data-dir", tmp_path).code == 0
+        assert online("export", "chosen", "--data-dir", tmp_path).json["key"] == "embedded"
+        assert online("delete-all", "chosen", "--yes", "--data-dir", tmp_path).code == 0
         assert stored(embedded, "chosen") == {}
-    assert ask("delete", "chosen", "server", "--data-dir", tmp_path).code == Unavailable.exit_code
+    assert online("delete", "chosen", "server", "--data-dir", tmp_path).code == Unavailable.exit_code
     assert stored(db, "chosen") == {"server": 1}
 
 
@@ -191,16 +191,16 @@ def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         leader = cluster.leader()
-        asked = next(member for member in cluster.members if member is not leader)
-        words = [BIN / "neumann-admin", "--admin", asked.admin_url, "import", file, "--batch", "50"]
-        with neumann.sync.connect(asked.address) as db:
+        follower = next(member for member in cluster.members if member is not leader)
+        words = [BIN / "neumann-admin", "--admin", follower.admin_url, "import", file, "--batch", "50"]
+        with neumann.sync.connect(follower.address) as db:
             importing = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
             _wait_until(lambda: len(db.tables()) == 1)
             leader.kill()
             _wait_until(lambda: db.get("t", "k01000") is not None)
             importing.send_signal(signal.SIGINT)
-            _, said = importing.communicate(timeout=30)
-            assert importing.returncode and "rows written; run it again for the rest" in said
+            _, stderr = importing.communicate(timeout=30)
+            assert importing.returncode and "rows written; run it again for the rest" in stderr
             assert 1000 < len(packed(db, "t")) < count
             must(words[:-2])
             assert {row.key: row.value for row in db.scan("t")} == rows
@@ -224,9 +224,9 @@ READ = {
 }
 
 
-def load(ask: Admin, text: str | bytes, *words: str) -> Ended:
+def load(online: Admin, text: str | bytes, *words: str) -> Ended:
     data = text if isinstance(text, bytes) else text.encode()
-    return ask("import", "-", "--table", "csv", "--overwrite", *words, stdin=data)
+    return online("import", "-", "--table", "csv", "--overwrite", *words, stdin=data)
 
 
 @pytest.mark.parametrize(
@@ -245,14 +245,14 @@ def load(ask: Admin, text: str | bytes, *words: str) -> Ended:
         PLACES.replace("true", "TRUE").replace("ulm,", " ulm ,").encode().rstrip(b"\n"),
     ],
 )
-def test_csv_as_people_save_it(ask: Admin, db: neumann.sync.Store, data: bytes) -> None:
+def test_csv_as_people_save_it(online: Admin, db: neumann.sync.Store, data: bytes) -> None:
     db.delete_all("csv")
-    ended = load(ask, data)
+    ended = load(online, data)
     assert (ended.code, ended.out) == (0, "2 rows written\n"), ended.err
     assert {row.key: row.value for row in db.scan("csv")} == READ
 
 
-def test_a_data_row_is_never_the_header(ask, db):
+def test_a_data_row_is_never_the_header(online, db):
     db.delete_all("csv")
     for data, words in (
         ("user_id,state,n\n1,CA,5\n3,ID,7\n4,TX,8\n", ("--key", "id")),
@@ -260,63 +260,63 @@ def test_a_data_row_is_never_the_header(ask, db):
         ("id,tags\n1,car;key;door\n2,x;y;z\n", ()),
         ("word\nkey\nlock\n", ()),
     ):
-        assert (load(ask, data, *words).code, stored(db, "csv")) == (2, {}), data
-    assert load(ask, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
+        assert (load(online, data, *words).code, stored(db, "csv")) == (2, {}), data
+    assert load(online, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
     assert stored(db, "csv") == {"a": "car;key;door", "b": "x\ny|key|z"}
-    assert load(ask, "Places, 2024\nkey;n\nc;1\n").code == 0 and db.get("csv", "c").value == {"n": 1}
+    assert load(online, "Places, 2024\nkey;n\nc;1\n").code == 0 and db.get("csv", "c").value == {"n": 1}
 
 
-def test_a_decimal_comma_is_never_guessed(ask: Admin, db: neumann.sync.Store) -> None:
+def test_a_decimal_comma_is_never_guessed(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     prices = "key;price\na;3,5\nb;1.234,56\nc;7\n"
-    refused = load(ask, prices)
+    refused = load(online, prices)
     assert refused.code == 2 and list(db.scan("csv")) == []
     assert "line 2, price" in refused.err and "--decimal" in refused.err
-    found = []
+    imported = []
     for words in (("--decimal", ","), ("--text", "price")):
-        assert load(ask, prices, *words).code == 0
-        found.append([row.value["price"] for row in db.scan("csv")])
-    assert found == [[3.5, 1234.56, 7], ["3,5", "1.234,56", "7"]]
-    assert load(ask, "key;n\na;1.234\n").code == 2
-    assert load(ask, "key,n\na,1.234\n").code == 0
-    assert load(ask, 'key,n\na,"1,234.5"\n', "--decimal", ".").code == 0
+        assert load(online, prices, *words).code == 0
+        imported.append([row.value["price"] for row in db.scan("csv")])
+    assert imported == [[3.5, 1234.56, 7], ["3,5", "1.234,56", "7"]]
+    assert load(online, "key;n\na;1.234\n").code == 2
+    assert load(online, "key,n\na,1.234\n").code == 0
+    assert load(online, 'key,n\na,"1,234.5"\n', "--decimal", ".").code == 0
     assert [row.value for row in db.scan("csv", limit=1)] == [{"n": 1234.5}]
 
 
-def test_csv_that_can_not_be_read(ask: Admin, db: neumann.sync.Store) -> None:
+def test_csv_that_can_not_be_read(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
-    assert "there is no column key: id, n; --key" in load(ask, "id,n\n7,1\n").err
-    assert load(ask, "id,n\n7,1\n", "--key", "id").code == 0
+    assert "there is no column key: id, n; --key" in load(online, "id,n\n7,1\n").err
+    assert load(online, "id,n\n7,1\n", "--key", "id").code == 0
     assert [(row.key, row.value) for row in db.scan("csv")] == [("7", {"n": 1})]
-    assert "duplicate column n" in load(ask, "key,n,n\n7,1,2\n").err
-    short = load(ask, 'key,a,b\nx,1\ny,1,2,3\nz,"1"2,3\nw,1,2\n')
+    assert "duplicate column n" in load(online, "key,n,n\n7,1,2\n").err
+    short = load(online, 'key,a,b\nx,1\ny,1,2,3\nz,"1"2,3\nw,1,2\n')
     assert [line.partition(": ")[0] for line in short.err.splitlines()[:-1]] == [
         f"-, line {number}" for number in (2, 3, 4)
     ]
     assert short.out == "1 row written\n"
-    open_quote = load(ask, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
+    open_quote = load(online, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
     assert "line 3: invalid CSV" in open_quote.err and open_quote.out == "4 rows written\n"
-    latin = load(ask, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
+    latin = load(online, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
     assert "line 2: a,K?ln is not UTF-8; --encoding" in latin.err and latin.out == "1 row written\n"
-    assert load(ask, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
+    assert load(online, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
     assert [row.value for row in db.scan("csv", prefix="a")] == [{"n": "Köln"}]
-    assert load(ask, "").code == load(ask, "key,n\n").code == 2
-    assert "jq" in load(ask, '[{"key": 1}]').err
-    assert "give --table" in ask("import", "-", stdin=b"key,n\na,1\n").err
+    assert load(online, "").code == load(online, "key,n\n").code == 2
+    assert "jq" in load(online, '[{"key": 1}]').err
+    assert "give --table" in online("import", "-", stdin=b"key,n\na,1\n").err
 
 
-def test_csv_for_a_spreadsheet(ask: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
+def test_csv_for_a_spreadsheet(online: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.delete_all("csv")
-    assert load(ask, PLACES).code == 0
+    assert load(online, PLACES).code == 0
     file = tmp_path / "places.csv"
-    assert ask("export", "csv", "--output", file).out == f"2 rows in {file}\n"
+    assert online("export", "csv", "--output", file).out == f"2 rows in {file}\n"
     assert file.read_text().splitlines()[0] == "key,name,zip,open,population"
-    assert ask("import", file, "--table", "csv again").code == 0
+    assert online("import", file, "--table", "csv again").code == 0
     assert {row.key: row.value for row in db.scan("csv again")} == READ
     db.put("plain", "a", [1, "x"])
-    assert ask("export", "plain", "--csv").out == 'key,value\na,"[1, ""x""]"\n'
+    assert online("export", "plain", "--csv").out == 'key,value\na,"[1, ""x""]"\n'
     db.put("plain", "b", {"key": 1})
-    assert "a field named key" in ask("export", "plain", "--csv").err
+    assert "a field named key" in online("export", "plain", "--csv").err
 
 
 def stored(db, table):
@@ -348,30 +348,30 @@ FORMULAS = [
 ]
 
 
-def test_text_stays_text_in_a_spreadsheet_and_comes_back(ask, db, tmp_path):
+def test_text_stays_text_in_a_spreadsheet_and_comes_back(online, db, tmp_path):
     rows = {text: {"note": text, "=header": "x", "n": -5} for text in FORMULAS}
     db.batch([neumann.Put("formulas", key, value) for key, value in rows.items()])
     file = tmp_path / "formulas.csv"
-    assert ask("export", "formulas", "--output", file).code == 0
+    assert online("export", "formulas", "--output", file).code == 0
     with file.open(newline="") as text:
         header, *lines = csv.reader(text)
     assert header == ["key", "note", "'=header", "n"] and len(lines) == len(rows)
     assert {line[3] for line in lines} == {"-5"}
     assert not [cell for line in lines for cell in line[:3] if cell.startswith(tuple("=+-@\t\r"))]
-    ended = ask("import", file, "--table", "formulas back", "--format", "json")
+    ended = online("import", file, "--table", "formulas back", "--format", "json")
     assert ended.code == 0 and stored(db, "formulas back") == rows
     assert len(reported(ended, "warning")) == 3, "the header, the keys and the notes"
 
 
-def test_raw_turns_the_escape_off(ask, db):
+def test_raw_turns_the_escape_off(online, db):
     db.put("raw", "=a", {"x": "'=1"})
-    assert ask("export", "raw", "--csv", "--raw").out == "key,x\n=a,'=1\n"
+    assert online("export", "raw", "--csv", "--raw").out == "key,x\n=a,'=1\n"
     for words, wanted in (
         (["--raw"], {"'=a": {"x": "'=1", "y": "'tis"}}),
         ([], {"=a": {"x": "=1", "y": "'tis"}}),
     ):
         db.delete_all("csv")
-        assert load(ask, "key,x,y\n'=a,'=1,'tis\n", *words).code == 0
+        assert load(online, "key,x,y\n'=a,'=1,'tis\n", *words).code == 0
         assert stored(db, "csv") == wanted
 
 
@@ -399,18 +399,18 @@ def test_a_locale_without_utf_8_loses_no_character(server, db):
     ("words", "winner"),
     [((), "OR"), (("--overwrite",), "ME"), (("--dry-run",), None), (("--batch", "1"), "OR")],
 )
-def test_duplicate_keys_are_reported_with_their_lines(ask, db, words, winner):
+def test_duplicate_keys_are_reported_with_their_lines(online, db, words, winner):
     db.delete_all("twice")
     data = b"key,state\nPortland,OR\nSalem,OR\nPortland,ME\n"
-    ended = ask("import", "-", "--table", "twice", "--format", "json", "--quiet", *words, stdin=data)
+    ended = online("import", "-", "--table", "twice", "--format", "json", "--quiet", *words, stdin=data)
     [(line, message)] = reported(ended, "warning")
     assert (ended.code, line) == (0, 4) and "Portland" in message and "line 2" in message
     assert stored(db, "twice").get("Portland") == (winner and {"state": winner})
 
 
-def test_one_key_in_two_tables_is_not_a_duplicate(ask):
+def test_one_key_in_two_tables_is_not_a_duplicate(online):
     data = b'{"table": "a", "key": "k", "value": 1}\n{"table": "b", "key": "k", "value": 1}\n'
-    assert ask("import", "-", "--dry-run", stdin=data).err == ""
+    assert online("import", "-", "--dry-run", stdin=data).err == ""
 
 
 @pytest.mark.parametrize(
@@ -418,53 +418,53 @@ def test_one_key_in_two_tables_is_not_a_duplicate(ask):
     [("1.10", True), ("-0", True), ("1e+5", True), ("0.1000000000000000", True), ("9007199254740993.0", True)]
     + [(cell, False) for cell in ("1.1", "5.0", "0.00001", "12345678901234567", "-3")],
 )
-def test_a_number_that_changes_is_reported(ask, cell, is_lossy):
+def test_a_number_that_changes_is_reported(online, cell, is_lossy):
     data = f"key,version\na,1.1\nb,{cell}\n"
-    warnings = reported(load(ask, data, "--format", "json"), "warning")
+    warnings = reported(load(online, data, "--format", "json"), "warning")
     assert [line for line, _ in warnings] == [3] * is_lossy
-    assert load(ask, data, "--text", "version").err == ""
+    assert load(online, data, "--text", "version").err == ""
 
 
 @pytest.mark.parametrize("data", [",key,n\n0,a,1\n1,b,2\n", '"","key","n"\n"1","a",1\n"2","b",2\n'])
-def test_the_index_column_of_pandas_and_r(ask, db, data):
+def test_the_index_column_of_pandas_and_r(online, db, data):
     db.delete_all("csv")
-    ended = load(ask, data, "--format", "json")
+    ended = load(online, data, "--format", "json")
     assert ended.code == 0 and len(reported(ended, "warning")) == 1
     assert stored(db, "csv") == {"a": {"n": 1}, "b": {"n": 2}}
 
 
-def test_row_labels_can_be_the_keys(ask, db):
+def test_row_labels_can_be_the_keys(online, db):
     db.delete_all("csv")
     data = '"","mpg"\n"Mazda RX4",21\n'
-    assert "--key unnamed" in load(ask, data).err
-    assert load(ask, data, "--key", "unnamed").code == 0
+    assert "--key unnamed" in load(online, data).err
+    assert load(online, data, "--key", "unnamed").code == 0
     assert stored(db, "csv") == {"Mazda RX4": {"mpg": 21}}
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_pipes_and_gzip_files_are_read(ask, db, tmp_path, pack):
+def test_pipes_and_gzip_files_are_read(online, db, tmp_path, pack):
     data, fifo, file = pack(PLACES.encode()), tmp_path / "fifo", tmp_path / "file"
     os.mkfifo(fifo)
     file.write_bytes(data)
     threading.Thread(target=fifo.write_bytes, args=(data,), daemon=True).start()
     for path in (fifo, file, "-"):
         db.delete_all("csv")
-        assert ask("import", path, "--table", "csv", stdin=data).code == 0
+        assert online("import", path, "--table", "csv", stdin=data).code == 0
         assert stored(db, "csv") == READ
 
 
-def test_a_truncated_gzip_file_writes_nothing(ask, db):
+def test_a_truncated_gzip_file_writes_nothing(online, db):
     db.delete_all("csv")
     lines = "".join(f'{{"key": "k{n}", "value": {n}}}\n' for n in range(5000))
-    assert load(ask, gzip.compress(lines.encode())[:-20]).code == 2
+    assert load(online, gzip.compress(lines.encode())[:-20]).code == 2
     assert stored(db, "csv") == {}
 
 
-def test_a_workbook_gets_one_line(ask):
+def test_a_workbook_gets_one_line(online):
     workbook = io.BytesIO()
     with zipfile.ZipFile(workbook, "w") as archive:
         archive.writestr("xl/workbook.xml", "<workbook/>")
-    ended = ask("import", "-", stdin=workbook.getvalue())
+    ended = online("import", "-", stdin=workbook.getvalue())
     assert ended.code == 2 and len(ended.err.splitlines()) == 1 and "save it as CSV" in ended.err
 
 
@@ -486,7 +486,7 @@ def test_an_enormous_line_is_refused_in_bounded_memory(tmp_path, before, after):
 
 
 @pytest.mark.parametrize(("old", "new"), [(None, 0o640), (0o600, 0o600), (0o666, 0o640), (0o400, 0o400)])
-def test_an_export_is_private(ask, db, tmp_path, old, new):
+def test_an_export_is_private(online, db, tmp_path, old, new):
     db.put("private", "k", 1)
     file = tmp_path / "rows.jsonl"
     if old:
@@ -494,7 +494,7 @@ def test_an_export_is_private(ask, db, tmp_path, old, new):
         file.chmod(old)
     umask = os.umask(0)
     try:
-        assert ask("export", "private", "--output", file).code == 0
+        assert online("export", "private", "--output", file).code == 0
     finally:
         os.umask(umask)
     assert stat.S_IMODE(file.stat().st_mode) == new and [*tmp_path.iterdir()] == [file]
@@ -503,49 +503,49 @@ def test_an_export_is_private(ask, db, tmp_path, old, new):
 # --- rows that expire ----------------------------------------------------------------------------
 
 
-def remaining(ask, *words):
-    ended = ask("export", *words)
+def remaining(online, *words):
+    ended = online("export", *words)
     assert ended.code == 0, ended.err
     return {row["key"]: row.get("expires_in") for row in map(json.loads, ended.out.splitlines())}
 
 
 @pytest.mark.parametrize("name", ["sessions.jsonl", "sessions.csv"])
-def test_rows_keep_their_remaining_time(ask, db, tmp_path, name):
+def test_rows_keep_their_remaining_time(online, db, tmp_path, name):
     db.put(name, "expiring", {"expires_in": "a field"}, expires_in=3600)
     db.put(name, "rewritten", {"n": 1}, expires_in=3600)
     db.put(name, "rewritten", {"n": 2})
     revision = db.put(name, "extended", {"n": 3}, expires_in=3600)
     db.batch([Extend(name, "extended", if_revision=revision, expires_in=7200)])
-    assert ask("export", name, "--output", tmp_path / name).code == 0
-    assert ask("import", tmp_path / name, "--table", f"{name} back").code == 0
+    assert online("export", name, "--output", tmp_path / name).code == 0
+    assert online("import", tmp_path / name, "--table", f"{name} back").code == 0
     assert stored(db, f"{name} back") == stored(db, name)
-    left = remaining(ask, f"{name} back")
+    left = remaining(online, f"{name} back")
     assert left["rewritten"] is None and 3500 < left["expiring"] < 3600 and 7100 < left["extended"] < 7200
 
 
-def test_an_imported_row_expires(ask, db):
-    assert load(ask, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
+def test_an_imported_row_expires(online, db):
+    assert load(online, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
     _wait_until(lambda: db.get("csv", "brief") is None)
     for seconds in ("0", '"soon"', "true"):
-        assert load(ask, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code == 1
+        assert load(online, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code == 1
 
 
-def test_with_until_the_time_counts_from_the_target(ask, db, server):
+def test_with_until_the_time_counts_from_the_target(online, db, server):
     db.put("past", "k", 1, expires_in=3600)
     written = db.get("past", "k").time_ns
     _wait_until(lambda: time.time_ns() > written + 300_000_000)
     db.put("past", "later", 1)
-    assert ask("archive-flush").code == 0
+    assert online("archive-flush").code == 0
     target = time_text(written + 250_000_000)
-    assert remaining(ask, "past", "--wal-dir", server.archive, "--until", target) == {"k": 3599.75}
+    assert remaining(online, "past", "--wal-dir", server.archive, "--until", target) == {"k": 3599.75}
 
 
-def test_a_held_lock_never_comes_back_as_a_permanent_row(ask, db):
+def test_a_held_lock_never_comes_back_as_a_permanent_row(online, db):
     with db.lock("nightly", ttl=30):
-        line = json.loads(ask("export", "locks").out)
+        line = json.loads(online("export", "locks").out)
     assert 0 < line["expires_in"] <= 30
     line = {"table": "locks", "key": "nightly", "value": {}}  # as earlier releases export it
-    assert ask("import", "-", stdin=json.dumps(line).encode()).code == 1
+    assert online("import", "-", stdin=json.dumps(line).encode()).code == 1
     assert db.get("locks", "nightly") is None
 
 
@@ -582,18 +582,18 @@ def test_a_row_that_is_recreated_during_the_export_keeps_its_expiry(server, db):
     assert json.loads(lines[0])["value"] == "new"
 
 
-def test_rows_do_not_age_between_a_recovery_target_and_its_restore(ask, db, server, tmp_path):
+def test_rows_do_not_age_between_a_recovery_target_and_its_restore(online, db, server, tmp_path):
     db.put("restored", "k", 1, expires_in=3600)
     written = db.get("restored", "k").time_ns
-    assert ask("archive-flush").code == 0
+    assert online("archive-flush").code == 0
     _wait_until(lambda: time.time_ns() > written + 2_000_000_000)
     restored = Server(tmp_path)
     words = ("--wal-dir", server.archive, "--until", time_text(written), "--config", restored.config, "--yes")
     began = time.monotonic()
-    assert ask("wal-replay", *words, "--to", restored.data_dir).code == 0
+    assert online("wal-replay", *words, "--to", restored.data_dir).code == 0
     restored.start()
     try:
-        left = remaining(ask, "restored", "--admin", restored.url)["k"]
+        left = remaining(online, "restored", "--admin", restored.url)["k"]
     finally:
         restored.stop()
     assert 3600 - (time.monotonic() - began) <= left <= 3600

@@ -25,7 +25,7 @@ def test_version(admin: Admin) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(group.commands))
-def test_every_verb_has_help_and_the_common_options(admin: Admin, name: str) -> None:
+def test_every_command_has_help_and_the_common_options(admin: Admin, name: str) -> None:
     shown = admin(name, "--help")
     assert shown.code == 0
     for option in ("--admin", "--config", "--format", "--token-file", "--ca-file", "--timeout", "--quiet"):
@@ -78,7 +78,7 @@ def test_usage(admin: Admin, words: tuple[str, ...]) -> None:
         assert ended.err.count("\n") == 1
 
 
-def test_a_misspelt_verb_never_suggests_a_restore(admin: Admin) -> None:
+def test_a_misspelt_command_never_suggests_a_restore(admin: Admin) -> None:
     for word in ("backup-restor", "backup-store", "back-restore"):
         ended = admin(word)
         assert ended.code == 2 and "backup-restore" not in ended.err
@@ -105,14 +105,14 @@ def test_a_missing_extra_is_one_line(tmp_path: Path, module: str, words: str, ex
 def test_errors_as_json(admin: Admin) -> None:
     for words in (("get", "t", "k", "--admin", UNREACHABLE), ("get", "t")):
         ended = admin(*words, "--format=json")
-        said = json.loads(ended.err)
-        assert set(said) == {"error", "code", "remedy", "detail"}
+        error = json.loads(ended.err)
+        assert set(error) == {"error", "code", "remedy", "detail"}
         assert ended.out == ""
 
 
-@pytest.mark.parametrize("verb", ["cluster-info", "cluster-status", "stats", "snapshot", "pause-writes"])
-def test_no_server_answers(admin: Admin, verb: str) -> None:
-    ended = admin(verb, "--admin", UNREACHABLE)
+@pytest.mark.parametrize("command", ["cluster-info", "cluster-status", "stats", "snapshot", "pause-writes"])
+def test_no_server_responds(admin: Admin, command: str) -> None:
+    ended = admin(command, "--admin", UNREACHABLE)
     assert ended.code == 8
     assert ended.err == (
         f"neumann-admin: no node responds at {UNREACHABLE}: Connection refused; "
@@ -121,7 +121,7 @@ def test_no_server_answers(admin: Admin, verb: str) -> None:
 
 
 @contextmanager
-def answering(data: bytes) -> Iterator[str]:
+def responding(data: bytes) -> Iterator[str]:
     """A server that answers one connection with these bytes and closes it; with none it stays silent."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -153,22 +153,22 @@ def answering(data: bytes) -> Iterator[str]:
         (b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{", 8),
     ],
 )
-def test_another_server_answers(admin: Admin, data: bytes, code: int) -> None:
-    with answering(data) as url:
+def test_another_server_responds(admin: Admin, data: bytes, code: int) -> None:
+    with responding(data) as url:
         ended = admin("stats", "--admin", url)
     assert ended.code == code
     assert ended.err.count("\n") == 1
 
 
-def test_no_answer_to_a_write_leaves_its_outcome_unknown(
+def test_no_response_to_a_write_leaves_its_outcome_unknown(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.cli.http_client._GRACE_S", 0.0)
-    with answering(b"") as url:
+    with responding(b"") as url:
         ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2")
     assert ended.code == 8
     assert "may or may not have been done" in ended.err
-    with answering(b"") as url:
+    with responding(b"") as url:
         ended = admin("get", "t", "k", "--admin", url, "--timeout", "0.2")
     assert ended.code == 8
     assert "within 0.2 s" in ended.err
@@ -189,7 +189,7 @@ def test_config_check(admin: Admin, tmp_path: Path) -> None:
     assert "not UTF-8" in admin("config-check", path).err
 
 
-def test_the_node_of_the_configuration_is_asked(admin: Admin, tmp_path: Path) -> None:
+def test_the_configured_node_is_used(admin: Admin, tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(
         '[node]\nid = "n1"\nlisten = "0.0.0.0:7878"\nadvertise = "n1:7878"\n'

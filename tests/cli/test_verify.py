@@ -1,5 +1,5 @@
-"""verify-checksums: what it reads, what it compares, what it reports, and how it exits. Some tests damage the
-directory that a real server has left; others ask a running server."""
+"""verify-checksums: what it reads, what it compares, what it reports, and how it exits. Some tests corrupt
+the directory that a real server has left; others use a running server."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_fifo_in_place_of_a_file_is_not_waited_for(admin: Admin, data: Path, p
     assert any(f"{path}: is a FIFO, and no file" in one["message"] for one in ended.json["damage"])
 
 
-def test_damage_in_the_log_names_offset_and_entries(admin: Admin, data: Path) -> None:
+def test_corruption_in_the_log_names_offset_and_entries(admin: Admin, data: Path) -> None:
     path = find(data, "raft/wal/*.wal")
     flip(path, path.stat().st_size - 1)
     corruption = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
@@ -100,7 +100,7 @@ def test_missing_and_short_files_are_found(admin: Admin, data: Path) -> None:
     assert admin("verify-checksums", "--data-dir", data).code == 5
 
 
-def test_a_log_that_ends_below_the_sync_mark_is_damage(admin: Admin, data: Path) -> None:
+def test_a_log_that_ends_below_the_sync_mark_is_corruption(admin: Admin, data: Path) -> None:
     """Without its open segment a log looks like a shorter one; no checksum shows that."""
     sorted((data / "raft/wal").glob("*.wal"))[-1].unlink()
     ended = admin("verify-checksums", "--data-dir", data)
@@ -175,17 +175,17 @@ def test_rows_are_the_same_wherever_they_are_read(
     admin: Admin, data: Path, kept: Callable[..., Path]
 ) -> None:
     file = kept("latest")
-    told = json.loads(file.read_text())["content"]
+    content = json.loads(file.read_text())["content"]
     ended = admin("verify-checksums", "--data-dir", data, "--content", "--format", "json")
-    assert (ended.code, ended.json["content"]) == (0, told)
-    assert told["rows"] == 7
-    for place in (("--data-dir", data), ("--snapshot", data / "raft/snapshots/latest")):
-        same = admin("verify-checksums", *place, "--against", file)
+    assert (ended.code, ended.json["content"]) == (0, content)
+    assert content["rows"] == 7
+    for source in (("--data-dir", data), ("--snapshot", data / "raft/snapshots/latest")):
+        same = admin("verify-checksums", *source, "--against", file)
         assert same.code == 0, same.err
-        assert f"7 rows as of index {told['index']}" in same.out
+        assert f"7 rows as of index {content['index']}" in same.out
 
 
-def test_other_rows_of_the_same_moment_are_damage_that_no_checksum_tells(
+def test_other_rows_at_the_same_index_are_corruption_that_checksums_miss(
     admin: Admin, data: Path, kept: Callable[..., Path]
 ) -> None:
     file, manifest = kept("latest"), data / "raft/snapshots/latest/manifest"
@@ -200,7 +200,7 @@ def test_other_rows_of_the_same_moment_are_damage_that_no_checksum_tells(
     assert "layout digest" in layout.err
 
 
-def test_another_moment_proves_nothing(admin: Admin, data: Path, kept: Callable[..., Path]) -> None:
+def test_another_index_cannot_be_compared(admin: Admin, data: Path, kept: Callable[..., Path]) -> None:
     other = admin("verify-checksums", "--data-dir", data, "--against", kept(older(data)))
     assert other.code == 9
     assert "different points in time" in other.err
@@ -223,7 +223,7 @@ def test_a_kept_file_that_names_no_state(
     assert admin("verify-checksums", "--data-dir", data, "--against", tmp_path / "nowhere").code == 10
 
 
-def test_a_kept_manifest_that_is_damaged(admin: Admin, data: Path, tmp_path: Path) -> None:
+def test_a_kept_manifest_that_is_corrupt(admin: Admin, data: Path, tmp_path: Path) -> None:
     file = Path(shutil.copy(data / "raft/snapshots/latest/manifest", tmp_path / "manifest"))
     flip(file, 40)
     ended = admin("verify-checksums", "--data-dir", data, "--against", file)
@@ -265,7 +265,7 @@ def repo(data: Path, archive: Path, tmp_path: Path) -> Path:
     return tmp_path / "repo"
 
 
-def test_a_whole_repository(admin: Admin, repo: Path) -> None:
+def test_an_intact_repository(admin: Admin, repo: Path) -> None:
     ended = admin("verify-checksums", "--repo", repo, "--content", "--format", "json")
     assert ended.code == 0, ended.out
     assert ended.json["scope"]["log"]["files"] == len(list((repo / "wal").glob("*.wal")))
@@ -274,7 +274,7 @@ def test_a_whole_repository(admin: Admin, repo: Path) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.wal", "snapshots/*-*/*.table", "snapshots/*-*/manifest"])
-def test_damage_in_a_repository(admin: Admin, repo: Path, pattern: str) -> None:
+def test_corruption_in_a_repository(admin: Admin, repo: Path, pattern: str) -> None:
     flip(find(repo, pattern), 40)
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
     assert ended.code == 5
@@ -331,8 +331,8 @@ def test_a_repository_that_has_lost_the_log_of_its_snapshots(admin: Admin, repo:
     assert admin("wal-verify", "--repo", repo).code == 10
 
 
-def test_what_can_not_be_restored_to_its_end_is_wrong(admin: Admin, repo: Path) -> None:
-    """Bug: the log after the only snapshot was missing, and both verbs exited with 0."""
+def test_a_repository_that_cannot_be_restored_to_its_end_fails(admin: Admin, repo: Path) -> None:
+    """Bug: the log after the only snapshot was missing, and both commands exited with 0."""
     segments = sorted((repo / "wal").glob("*.wal"))
     newest = int(segments[-1].stem.split("-")[2]) - 1
     for path in segments[:-1]:
@@ -343,8 +343,8 @@ def test_what_can_not_be_restored_to_its_end_is_wrong(admin: Admin, repo: Path) 
     (kept,) = (int(path.name.split("-")[0]) for path in (repo / "snapshots").glob("*-*"))
     wanted = admin("wal-replay", "--repo", repo, "--until", "latest", "--dry-run")
     assert wanted.code == 4
-    for verb in ("verify-checksums", "wal-verify"):
-        ended = admin(verb, "--repo", repo)
+    for name in ("verify-checksums", "wal-verify"):
+        ended = admin(name, "--repo", repo)
         assert ended.code == 4 and f"entries {kept + 1}..{newest} are missing" in ended.out, ended.out
 
 
@@ -353,7 +353,9 @@ def test_a_gap_in_a_repository(admin: Admin, repo: Path) -> None:
     assert admin("verify-checksums", "--repo", repo).code == 4
 
 
-def test_places_exclude_each_other(admin: Admin, repo: Path, data: Path, kept: Callable[..., Path]) -> None:
+def test_locations_exclude_each_other(
+    admin: Admin, repo: Path, data: Path, kept: Callable[..., Path]
+) -> None:
     assert admin("verify-checksums", "--repo", repo, "--data-dir", data).code == 2
     assert admin("verify-checksums", "--repo", repo, "--against", kept("latest")).code == 2
 
@@ -361,39 +363,41 @@ def test_places_exclude_each_other(admin: Admin, repo: Path, data: Path, kept: C
 # --- running nodes ------------------------------------------------------------------------------------
 
 
-def test_a_directory_that_a_server_holds(ask: Admin, admin: Admin, server: Server, data: Path) -> None:
-    ask("put", "t", "held", "1")
-    held = ask("verify-checksums", "--data-dir", server.data_dir, "--format", "json")
+def test_a_directory_that_a_server_holds(online: Admin, admin: Admin, server: Server, data: Path) -> None:
+    online("put", "t", "held", "1")
+    held = online("verify-checksums", "--data-dir", server.data_dir, "--format", "json")
     assert (held.code, held.json["in_use_by"]) == (0, server.pid)
-    assert f"in use by process {server.pid}" in ask("verify-checksums", "--data-dir", server.data_dir).out
+    assert f"in use by process {server.pid}" in online("verify-checksums", "--data-dir", server.data_dir).out
     assert admin("verify-checksums", "--data-dir", data, "--format", "json").json["in_use_by"] is None
 
 
-def asked(admin: Admin, server: Server, *words: Any) -> Any:
+def verify_node(admin: Admin, server: Server, *words: Any) -> Any:
     """Run verify-checksums at a node, which reads its own files."""
     return admin("verify-checksums", "--admin", server.url, *words)
 
 
-def test_a_running_node_reads_its_own_files(ask: Admin, admin: Admin, server: Server, tmp_path: Path) -> None:
-    ask("put", "t", "online", "1")
-    ask("snapshot")
-    (tmp_path / "stats").write_text(ask("stats", "--format", "json").out)
-    ended = asked(admin, server, "--content", "--format", "json")
+def test_a_running_node_reads_its_own_files(
+    online: Admin, admin: Admin, server: Server, tmp_path: Path
+) -> None:
+    online("put", "t", "online", "1")
+    online("snapshot")
+    (tmp_path / "stats").write_text(online("stats", "--format", "json").out)
+    ended = verify_node(admin, server, "--content", "--format", "json")
     assert (ended.code, ended.json["damage"]) == (0, [])
     assert ended.json["scope"]["log"]["files"] and ended.json["scope"]["tables"]["bytes"]
     assert len(ended.json["not_read"]) == 1  # the open segment
     stats = json.loads((tmp_path / "stats").read_text())
     assert ended.json["content"]["content_digest"] == stats["content_digest"]
-    assert asked(admin, server, "--against", tmp_path / "stats").code == 0
+    assert verify_node(admin, server, "--against", tmp_path / "stats").code == 0
     latest = server.data_dir / "raft/snapshots/latest/manifest"
-    assert asked(admin, server, "--against", latest).code == 0
-    ask("put", "t", "online", "2")
-    assert asked(admin, server, "--against", tmp_path / "stats").code == 9
-    assert ask("verify-checksums", "--data-dir", server.data_dir).code == 0
-    assert ask("verify-checksums").out.splitlines()[0] == server.url
+    assert verify_node(admin, server, "--against", latest).code == 0
+    online("put", "t", "online", "2")
+    assert verify_node(admin, server, "--against", tmp_path / "stats").code == 9
+    assert online("verify-checksums", "--data-dir", server.data_dir).code == 0
+    assert online("verify-checksums").out.splitlines()[0] == server.url
 
 
-def test_damage_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
+def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
     """A sole voter has no peer that could repair it."""
     server = Server(tmp_path)
     server.start("--bootstrap")
@@ -403,17 +407,17 @@ def test_damage_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
         assert admin("snapshot", "--admin", server.url).code == 0
         table = find(server.data_dir, "store/*.table")
         flip(table, 30)
-        ended = asked(admin, server, "--format", "json")
+        ended = verify_node(admin, server, "--format", "json")
         assert ended.code == 5
-        found = {one["path"]: one for one in ended.json["damage"]}[str(table)]
-        assert (found["outcome"], found["offset"]) == ("unrepaired", 8)
-        assert found["remedy"]
-        told = asked(admin, server).out
-        assert "CORRUPT" in told
-        assert re.search(r"^since     20\d\d-\S+Z$", told, re.MULTILINE)
+        reported = {one["path"]: one for one in ended.json["damage"]}[str(table)]
+        assert (reported["outcome"], reported["offset"]) == ("unrepaired", 8)
+        assert reported["remedy"]
+        text = verify_node(admin, server).out
+        assert "CORRUPT" in text
+        assert re.search(r"^since     20\d\d-\S+Z$", text, re.MULTILINE)
     finally:
         server.stop()
-    assert asked(admin, server).code == 8
+    assert verify_node(admin, server).code == 8
 
 
 def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> None:
@@ -426,11 +430,11 @@ def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> N
         table = find(server.data_dir, "store/*.table")
         table.rename(tmp_path / "kept")
         table.symlink_to("/proc/self/mem")  # reading it gives EIO: the test needs no broken disk
-        ended = asked(admin, server)
+        ended = verify_node(admin, server)
         assert ended.code == 5
         assert f"{table}: can't be read" in ended.out and "no corruption" not in ended.out
         table.unlink()
         (tmp_path / "kept").rename(table)
-        assert asked(admin, server).code == 0
+        assert verify_node(admin, server).code == 0
     finally:
         server.stop()

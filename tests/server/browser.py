@@ -40,8 +40,8 @@ class Browser:
         options = {"browserName": "chrome", "goog:chromeOptions": {"args": flags}}
         self._path = ""
         try:
-            self.until(lambda: self._ask("GET", "/status")["ready"])
-            session = self._ask("POST", "/session", {"capabilities": {"alwaysMatch": options}})
+            self.until(lambda: self._request("GET", "/status")["ready"])
+            session = self._request("POST", "/session", {"capabilities": {"alwaysMatch": options}})
         except BaseException:
             self._driver.kill()
             self._driver.wait()
@@ -52,11 +52,11 @@ class Browser:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._ask("DELETE", "")
+        self._request("DELETE", "")
         self._driver.terminate()
         self._driver.wait(10)
 
-    def _ask(self, method: str, path: str, body: object = None) -> Any:
+    def _request(self, method: str, path: str, body: object = None) -> Any:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=60)
         try:
             connection.request(method, self._path + path, None if body is None else json.dumps(body))
@@ -73,8 +73,8 @@ class Browser:
         deadline = time.monotonic() + _WAIT_S
         while True:
             try:
-                if found := holds():
-                    return found
+                if result := holds():
+                    return result
             except OSError:  # not listening yet
                 pass
             assert time.monotonic() < deadline, "it did not become so"
@@ -82,11 +82,11 @@ class Browser:
 
     def open(self, url: str) -> None:
         """Show this page."""
-        self._ask("POST", "/url", {"url": url})
+        self._request("POST", "/url", {"url": url})
 
     def run(self, script: str, *values: object) -> Any:
         """What this function body returns in the page; it may return a promise."""
-        return self._ask("POST", "/execute/sync", {"script": script, "args": values})
+        return self._request("POST", "/execute/sync", {"script": script, "args": values})
 
     def wait(self, expression: str) -> Any:
         """The value of this expression in the page, once it is true."""
@@ -96,8 +96,8 @@ class Browser:
             raise AssertionError(f"{expression} in: {self.run('return document.body.innerText')}") from error
 
     def _find(self, selector: str) -> str:
-        found = self._ask("POST", "/element", {"using": "css selector", "value": selector})
-        return str(next(iter(found.values())))
+        element = self._request("POST", "/element", {"using": "css selector", "value": selector})
+        return str(next(iter(element.values())))
 
     def click(self, selector: str) -> None:
         """Click where the middle of this element is, whatever lies there."""
@@ -113,7 +113,7 @@ class Browser:
 
     def type(self, selector: str, text: str) -> None:
         """Type into an element. "\\ue007" is Enter."""
-        self._ask("POST", f"/element/{self._find(selector)}/value", {"text": text})
+        self._request("POST", f"/element/{self._find(selector)}/value", {"text": text})
 
     def look(self, path: Path, width: int = 1200, height: int = 900, *, dark: bool = False) -> None:
         """Save a picture of the page."""
@@ -121,7 +121,7 @@ class Browser:
         features = [{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}]
         self._devtools("Emulation.setEmulatedMedia", features=features)
         self.run("return new Promise(done => requestAnimationFrame(() => setTimeout(done, 1100)))")
-        path.write_bytes(base64.b64decode(self._ask("GET", "/screenshot")))
+        path.write_bytes(base64.b64decode(self._request("GET", "/screenshot")))
 
     def clipboard(self) -> str:
         """The text that was copied last."""
@@ -139,4 +139,4 @@ class Browser:
         )
 
     def _devtools(self, command: str, **parameters: object) -> None:
-        self._ask("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
+        self._request("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})

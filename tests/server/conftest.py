@@ -23,7 +23,7 @@ from neumann.server.routes import route
 
 
 class Reply(NamedTuple):
-    """An HTTP answer with its whole body."""
+    """An HTTP response with its whole body."""
 
     status: int
     body: Any
@@ -45,7 +45,7 @@ class Web:
         self.node = node
         self.server = server
 
-    async def ask(self, method: str, path: str, body: Any = None, **options: Any) -> Reply:
+    async def request(self, method: str, path: str, body: Any = None, **options: Any) -> Reply:
         """Send one request. `body` is sent as JSON; bytes and files as they are."""
         sent = (
             {"data": body} if isinstance(body, bytes | io.BytesIO) else {} if body is None else {"json": body}
@@ -57,7 +57,7 @@ class Web:
 
 
 class Planted:
-    """A route that somebody adds later."""
+    """A route that is added later."""
 
     @route("POST", "/planted", "read")
     async def post_planted(self, request: Request, inputs: Inputs) -> Response:
@@ -94,7 +94,7 @@ async def serving(node_config: Config) -> AsyncIterator[Web]:
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node, server)
             async with asyncio.timeout(10):
-                while (await client.ask("GET", "/health")).status != 200:
+                while (await client.request("GET", "/health")).status != 200:
                     await asyncio.sleep(0.01)
                 # A new leader is healthy before it has applied an entry of its term, which `admin.*` needs.
                 while node.replica.raft.role == "leader" and not node.replica.leads:

@@ -104,8 +104,8 @@ async def closed(node_config: Config, tmp_path: Path) -> AsyncIterator[Closed]:
     """A closed node."""
     files = tmp_path / "certificates"
     tokens = make_credentials(files)
-    async with serving(with_tls(node_config, files, "require"), tokens, files) as found:
-        yield found
+    async with serving(with_tls(node_config, files, "require"), tokens, files) as served:
+        yield served
 
 
 def by_name(table):
@@ -196,7 +196,7 @@ async def test_a_request_without_its_connection_changes_nothing(
 async def hello(closed: Closed, context: ssl.SSLContext | None, token: str | None) -> Wire:
     host, _, port = closed.config.node.listen.rpartition(":")
     wire = Wire(*await asyncio.open_connection(host, int(port), ssl=context))
-    await wire.ask("hello", [rpc.PROTOCOL_VERSION, token, None, None])
+    await wire.request("hello", [rpc.PROTOCOL_VERSION, token, None, None])
     return wire
 
 
@@ -207,12 +207,12 @@ class Wire:
         self.reader, self.writer = reader, writer
         self.unpacker = rpc.new_unpacker()
 
-    async def ask(self, method: str, params: list[object]) -> NeumannError | None:
-        """The error of an answer."""
+    async def request(self, method: str, params: list[object]) -> NeumannError | None:
+        """The error of a response."""
         self.writer.write(rpc.pack([rpc.REQUEST, 1, method, params]))
         while True:
-            for answer in self.unpacker:
-                return None if answer[2] is None else rpc.error_from_wire(answer[2])
+            for response in self.unpacker:
+                return None if response[2] is None else rpc.error_from_wire(response[2])
             data = await self.reader.read(65536)
             if not data:
                 raise ConnectionError("closed")
@@ -229,7 +229,7 @@ async def test_every_method_as_every_role(closed: Closed) -> None:
         for method, role in METHOD_ROLES.items():
             if method in ("hello", "raft"):
                 continue  # the greeting above, and a notification
-            error = await wire.ask(method, ["n2", ["no such params"]])
+            error = await wire.request(method, ["n2", ["no such params"]])
             is_in = not isinstance(error, Unauthorized)
             assert is_in == (name in ALLOWED[role]), (name, method, error)
             assert is_in or isinstance(error, Forbidden) == bool(may)
@@ -240,7 +240,7 @@ async def test_a_gathered_write_needs_its_role(closed: Closed, monkeypatch: pyte
     monkeypatch.setattr("neumann.server.rpc._MANY_CONNECTIONS", 1)
     for token, may in [(None, frozenset()), *((closed.tokens[role], may) for role, may in ROLES.items())]:
         wire = await hello(closed, closed.context(), token)
-        error = await wire.ask("write", [command.encode_put("t", "k", b"\x01")])
+        error = await wire.request("write", [command.encode_put("t", "k", b"\x01")])
         assert error is None if "write" in may else isinstance(error, Unauthorized)
         wire.writer.close()
 
@@ -250,9 +250,9 @@ async def test_a_peers_message_needs_a_nodes_certificate(closed: Closed) -> None
         wire = await hello(closed, closed.context(certificate), closed.tokens["operate"])
         wire.writer.write(rpc.pack([rpc.NOTIFICATION, "raft", [b"no message"]]))
         if is_in:
-            assert await wire.ask("status", []) is None
+            assert await wire.request("status", []) is None
         else:
-            assert isinstance(await wire.ask("status", []), NeumannError)
+            assert isinstance(await wire.request("status", []), NeumannError)
         wire.writer.close()
 
 
@@ -305,7 +305,7 @@ async def test_from_open_to_closed_and_back_without_a_failed_write(closed: Close
         await plain.put("t", "plain", 1)
         for mode in steps:
             if mode == "off":
-                continue  # who insists on TLS can't connect anew then
+                continue  # who insists on TLS can't connect again then
             access.use(load(closed.node.env.disk, with_tls(closed.config, files, mode)))
             row = await encrypted.put("t", "step", mode)
             while (await encrypted.get("t", "step")).revision > row:
@@ -415,14 +415,14 @@ async def test_a_replaced_authority_ends_the_connections_of_its_nodes(closed):
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context("n2"))) as session:
         run("cert-create", "--dir", str(closed.files), "n1=127.0.0.1")  # a renewal ends nothing
         read_again(closed)
-        assert await wire.ask("status", []) is None
+        assert await wire.request("status", []) is None
         assert b"neumann_" in await (await session.get(url)).read()
         for name in ("ca.key", "ca.pem"):
             (closed.files / name).unlink()
         run("cert-create", "--dir", str(closed.files), "n1=127.0.0.1")
         read_again(closed)
         with pytest.raises(ConnectionError):
-            await wire.ask("status", [])
+            await wire.request("status", [])
         with pytest.raises(aiohttp.ClientError):
             await session.get(url)
     wire.writer.close()
@@ -439,7 +439,7 @@ async def test_an_authority_is_replaced_step_by_step(closed, tmp_path):
 
     async def calls(files):
         wire = await hello(closed, client_context(str(both), f"{files}/n2.pem", f"{files}/n2.key"), None)
-        assert await wire.ask("status", []) is None
+        assert await wire.request("status", []) is None
         wire.writer.close()
 
     for step, callers in (
@@ -455,11 +455,11 @@ async def test_an_authority_is_replaced_step_by_step(closed, tmp_path):
 
 
 async def test_a_node_that_called_before_member_add_comes_in_after_it(closed):
-    """Bug: a node that was started first stayed a stranger on its connection, and never joined."""
+    """Bug: a node that was started first stayed unauthenticated on its connection, and never joined."""
     wire = await hello(closed, closed.context("stranger"), None)
-    assert isinstance(await wire.ask("who", []), Unauthorized)
+    assert isinstance(await wire.request("who", []), Unauthorized)
     await closed.node.member_add("stranger", "127.0.0.1:2")
-    assert await wire.ask("who", []) is None
+    assert await wire.request("who", []) is None
     wire.writer.close()
 
 
@@ -473,11 +473,11 @@ async def test_every_administrative_call_is_logged(closed, caplog):
             await (await session.post(f"{url}/{path}", headers=headers)).read()
     wire = await hello(closed, closed.context(), closed.tokens["backup"])
     for method, params in (("restore_point", ["x"]), ("snapshot", []), ("admin.member_remove", [{}])):
-        await wire.ask(method, params)
-    await wire.ask("admin.status", [{}])
+        await wire.request(method, params)
+    await wire.request("admin.status", [{}])
     wire.writer.close()
     wire = await hello(closed, closed.context(), closed.tokens["operate"])
-    await wire.ask("op.member_remove", [{"id": "n8\n"}])
+    await wire.request("op.member_remove", [{"id": "n8\n"}])
     wire.writer.close()
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=closed.context())) as session:
         member = {"id": "n9", "address": "127.0.0.1:9"}
@@ -514,7 +514,7 @@ async def test_denials_are_all_counted_and_logged_with_a_limit(closed, caplog):
             await (await session.get("/kv/t/k", headers=headers)).read()
     wire = await hello(closed, closed.context(), "guessed")
     for number in range(50):
-        assert isinstance(await wire.ask(f"admin.x{number}", []), Unauthorized)
+        assert isinstance(await wire.request(f"admin.x{number}", []), Unauthorized)
     wire.writer.close()
     with pytest.raises(ConnectionError):
         await hello(closed, None, None)
@@ -551,11 +551,11 @@ async def test_a_caller_without_a_credential_cannot_send_a_large_message(closed)
     large = ["t", "k" * 2_000_000, False]
     wire = await hello(closed, closed.context(), None)
     with suppress(ConnectionError):
-        assert isinstance(await wire.ask("get", large), BadInput)
+        assert isinstance(await wire.request("get", large), BadInput)
         assert await wire.reader.read() == b""
     wire.writer.close()
     wire = await hello(closed, closed.context(), closed.tokens["read"])
-    assert await wire.ask("get", large) is None
+    assert await wire.request("get", large) is None
     wire.writer.close()
 
 
@@ -571,7 +571,7 @@ async def watching(closed, token):
     wire = await hello(closed, closed.context(), token)
     since = await closed.node.barrier()
     wire.writer.write(rpc.pack([rpc.REQUEST, 7, "watch", ["t", "", since, 60, ""]]))
-    assert await wire.ask("tables", [False]) is None
+    assert await wire.request("tables", [False]) is None
     return wire
 
 

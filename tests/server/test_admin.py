@@ -25,48 +25,48 @@ from tests.protection import PROTECTION_METRICS
 from tests.server.conftest import Web, serving
 
 
-async def test_a_snapshot_is_there_when_the_answer_comes(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    made = await web.ask("POST", "/admin/snapshot")
-    assert made.status == 200
-    assert set(made.body) >= {"id", "index", "term", "time", "digest", "durable_on"}
-    assert made.body["durable_on"] == ["n1"]
-    listed = (await web.ask("GET", "/admin/snapshots")).body["snapshots"]
-    assert listed[0]["id"] == made.body["id"]
+async def test_a_snapshot_is_there_when_the_response_comes(web: Web) -> None:
+    await web.request("PUT", "/kv/t/k", 1)
+    created = await web.request("POST", "/admin/snapshot")
+    assert created.status == 200
+    assert set(created.body) >= {"id", "index", "term", "time", "digest", "durable_on"}
+    assert created.body["durable_on"] == ["n1"]
+    listed = (await web.request("GET", "/admin/snapshots")).body["snapshots"]
+    assert listed[0]["id"] == created.body["id"]
     assert listed[0]["complete"] is True
-    one = (await web.ask("GET", f"/admin/snapshots/{made.body['id']}")).body
-    assert one["digest"] == made.body["digest"]
+    one = (await web.request("GET", f"/admin/snapshots/{created.body['id']}")).body
+    assert one["digest"] == created.body["digest"]
     assert len(one["tables"]) == 1
     assert Path(one["path"], "manifest").exists()
 
 
 async def test_a_snapshot_that_is_only_begun(web: Web) -> None:
-    begun = await web.ask("POST", "/admin/snapshot?wait=false")
+    begun = await web.request("POST", "/admin/snapshot?wait=false")
     assert begun.status == 202
     async with asyncio.timeout(10):
-        while (await web.ask("GET", f"/admin/snapshots/{begun.body['id']}")).status != 200:
+        while (await web.request("GET", f"/admin/snapshots/{begun.body['id']}")).status != 200:
             await asyncio.sleep(0.02)
 
 
 async def test_no_such_snapshot(web: Web) -> None:
-    absent = await web.ask("GET", "/admin/snapshots/999-9")
+    absent = await web.request("GET", "/admin/snapshots/999-9")
     assert (absent.status, absent.body["code"]) == (404, "not_found")
 
 
 async def test_writes_while_paused(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    paused = await web.ask("POST", "/admin/writes/pause", {"max_s": 60, "reason": "tar"})
+    await web.request("PUT", "/kv/t/k", 1)
+    paused = await web.request("POST", "/admin/writes/pause", {"max_s": 60, "reason": "tar"})
     assert paused.status == 200
     assert (paused.body["applied_by"], paused.body["laggards"]) == (["n1"], [])
-    refused = await web.ask("PUT", "/kv/t/k", 2)
+    refused = await web.request("PUT", "/kv/t/k", 2)
     assert (refused.status, refused.body["code"]) == (503, "paused")
     assert refused.headers["retry-after"] == "1"
-    assert (await web.ask("GET", "/kv/t/k")).body == 1
-    resumed = await web.ask("POST", "/admin/writes/resume")
+    assert (await web.request("GET", "/kv/t/k")).body == 1
+    resumed = await web.request("POST", "/admin/writes/resume")
     assert resumed.status == 200
     assert resumed.body["unchanged_since"] == paused.body["index"]
-    assert (await web.ask("PUT", "/kv/t/k", 2)).status == 200
-    again = await web.ask("POST", "/admin/writes/resume")
+    assert (await web.request("PUT", "/kv/t/k", 2)).status == 200
+    again = await web.request("POST", "/admin/writes/resume")
     assert (again.status, again.body["code"]) == (409, "refused")
 
 
@@ -83,43 +83,43 @@ PAUSES_THAT_ARE_REFUSED = (
 
 async def test_pauses_that_are_refused(web: Web) -> None:
     for body in PAUSES_THAT_ARE_REFUSED:
-        refused = await web.ask("POST", "/admin/writes/pause", body)
+        refused = await web.request("POST", "/admin/writes/pause", body)
         assert (refused.status, refused.body["code"]) == (400, "bad_input"), body
-    assert (await web.ask("PUT", "/kv/t/k", 1)).status == 200
+    assert (await web.request("PUT", "/kv/t/k", 1)).status == 200
 
 
 async def test_restore_points(web: Web) -> None:
-    made = await web.ask("POST", "/admin/restore-points", {"name": "before the upgrade"})
-    assert made.status == 200
-    assert made.body["index"] > 0
-    assert (await web.ask("POST", "/admin/restore-points", {"name": ""})).status == 400
-    assert (await web.ask("POST", "/admin/restore-points", {"name": 5})).status == 400
-    assert (await web.ask("POST", "/admin/restore-points", {"nam": "x"})).status == 400
+    created = await web.request("POST", "/admin/restore-points", {"name": "before the upgrade"})
+    assert created.status == 200
+    assert created.body["index"] > 0
+    assert (await web.request("POST", "/admin/restore-points", {"name": ""})).status == 400
+    assert (await web.request("POST", "/admin/restore-points", {"name": 5})).status == 400
+    assert (await web.request("POST", "/admin/restore-points", {"nam": "x"})).status == 400
 
 
 async def test_status_cluster_info_and_stats(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    status = (await web.ask("GET", "/admin/status")).body
+    await web.request("PUT", "/kv/t/k", 1)
+    status = (await web.request("GET", "/admin/status")).body
     assert (status["verdict"], status["leader"]) == ("SAFE", "n1")
-    assert (await web.ask("GET", "/admin/members")).body["members"] == status["members"]
-    assert "on" in (await web.ask("GET", "/admin/archive")).body
-    info = (await web.ask("GET", "/admin/cluster")).body
+    assert (await web.request("GET", "/admin/members")).body["members"] == status["members"]
+    assert "on" in (await web.request("GET", "/admin/archive")).body
+    info = (await web.request("GET", "/admin/cluster")).body
     assert info["cluster_id"] == status["cluster_id"]
-    stats = (await web.ask("GET", "/admin/stats")).body
+    stats = (await web.request("GET", "/admin/stats")).body
     assert next(iter(stats)) == "total_entries"
     assert (stats["total_entries"], info["rows"]) == (1, 1)
 
 
 async def test_health(web: Web) -> None:
-    assert (await web.ask("GET", "/health")).body == {"serving": True}
-    assert (await web.ask("GET", "/health/live")).status == 200
+    assert (await web.request("GET", "/health")).body == {"serving": True}
+    assert (await web.request("GET", "/health/live")).status == 200
 
 
 async def test_metrics(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    await web.ask("GET", "/kv/t/absent")
-    await web.ask("GET", "/kv/t/k?stale=true")
-    text = (await web.ask("GET", "/metrics")).body
+    await web.request("PUT", "/kv/t/k", 1)
+    await web.request("GET", "/kv/t/absent")
+    await web.request("GET", "/kv/t/k?stale=true")
+    text = (await web.request("GET", "/metrics")).body
     lines = dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
     assert lines["neumann_is_leader"] == "1.0"
     assert lines["neumann_snapshot_last_index"] == "0.0"
@@ -137,22 +137,22 @@ async def test_metrics(web: Web) -> None:
 
 async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     """Bug: the table and the reference listed seven metrics that no node exported."""
-    await web.ask("GET", "/admin/stats")
+    await web.request("GET", "/admin/stats")
     of_faces = {"build_info", "http_requests_total", "http_request_seconds"}
     of_protect = PROTECTION_METRICS  # only with `protect`, where its own test looks for them
     assert set(web.node.gauges()) | set(Access().gauges()) | of_faces | of_protect == set(METRICS)
-    text = (await web.ask("GET", "/metrics")).body
+    text = (await web.request("GET", "/metrics")).body
     for name, spec in METRICS.items():
         assert spec.labels or name in of_protect or f"\n{PREFIX}{name}" in text, name
     assert any(web.node.host.metrics.loop_stall_seconds.buckets)
-    await web.ask("POST", "/admin/snapshot")
+    await web.request("POST", "/admin/snapshot")
     usage = usage_of(web.node.env.disk, web.node.paths)
     assert usage.published > 0 and usage.pinned_bytes > 0 and usage.aside_bytes == 0
 
 
 async def test_errors_outside_of_routes(web: Web) -> None:
     for method, path, status in (("GET", "/nowhere", 404), ("POST", "/kv/t/k", 405)):
-        refused = await web.ask(method, path)
+        refused = await web.request(method, path)
         assert refused.status == status
         assert set(refused.body) == {"error", "code", "remedy"}
         assert refused.body["code"] == "bad_input"
@@ -164,22 +164,22 @@ async def test_a_client_that_goes_away_cancels_nothing(web: Web) -> None:
         await web.session.put(url, json=1, timeout=aiohttp.ClientTimeout(total=0.0005))
     async with asyncio.timeout(10):
         for number in range(2, 4):
-            await web.ask("PUT", "/kv/t/k", number)
-    assert (await web.ask("GET", "/kv/t/k")).body == 3
+            await web.request("PUT", "/kv/t/k", number)
+    assert (await web.request("GET", "/kv/t/k")).body == 3
 
 
-async def test_a_node_without_a_leader_says_so(node_config: Config) -> None:
+async def test_a_node_without_a_leader_reports_it(node_config: Config) -> None:
     """It was started without --bootstrap, so it waits."""
     node = await Node.start(node_config, real_env())
     server = await admin.serve(node, node_config)
     try:
         async with aiohttp.ClientSession() as session:
             web = Web(session, f"http://{node_config.node.admin_listen}", node)
-            health = await web.ask("GET", "/health")
+            health = await web.request("GET", "/health")
             assert (health.status, health.body["code"]) == (503, "unavailable")
             assert "init-cluster" in health.body["remedy"]
-            assert (await web.ask("GET", "/health/live")).status == 200
-            assert (await web.ask("GET", "/metrics")).status == 200
+            assert (await web.request("GET", "/health/live")).status == 200
+            assert (await web.request("GET", "/metrics")).status == 200
             for method, path in (
                 ("PUT", "/kv/t/k"),
                 ("GET", "/kv/t/k"),
@@ -189,12 +189,12 @@ async def test_a_node_without_a_leader_says_so(node_config: Config) -> None:
                 ("GET", "/admin/stats"),
                 ("GET", "/admin/cluster"),
             ):
-                refused = await web.ask(method, path, 1 if method == "PUT" else None)
+                refused = await web.request(method, path, 1 if method == "PUT" else None)
                 assert (refused.status, refused.body["code"]) == (503, "unavailable"), path
                 assert "retry-after" in refused.headers
-            assert (await web.ask("GET", "/admin/status")).body["verdict"] == "DOWN"
-            assert (await web.ask("GET", "/admin/members")).status == 503
-            assert (await web.ask("GET", "/admin/archive")).status == 503
+            assert (await web.request("GET", "/admin/status")).body["verdict"] == "DOWN"
+            assert (await web.request("GET", "/admin/members")).status == 503
+            assert (await web.request("GET", "/admin/archive")).status == 503
     finally:
         await server.close()
         await node.stop()
@@ -207,14 +207,14 @@ async def test_the_token(node_config: Config, tmp_path: Path) -> None:
     try:
         async with aiohttp.ClientSession() as session:
             web = Web(session, f"http://{config.node.admin_listen}", node)
-            for wrong in ({}, {"Authorization": "Bearer other"}, {"Authorization": "Bearer s3cre"}):
+            for invalid in ({}, {"Authorization": "Bearer other"}, {"Authorization": "Bearer s3cre"}):
                 for path in ("/kv", "/metrics", "/admin/status", "/nowhere"):
-                    refused = await web.ask("GET", path, headers=wrong)
+                    refused = await web.request("GET", path, headers=invalid)
                     assert (refused.status, refused.body["code"]) == (401, "unauthorized")
                     assert refused.headers["www-authenticate"] == "Bearer"
             right = {"Authorization": "Bearer s3cret"}
-            assert (await web.ask("GET", "/metrics", headers=right)).status == 200
-            assert (await web.ask("GET", "/health/live")).status == 200
+            assert (await web.request("GET", "/metrics", headers=right)).status == 200
+            assert (await web.request("GET", "/health/live")).status == 200
     finally:
         await server.close()
         await node.stop()
@@ -241,7 +241,9 @@ async def test_a_port_that_is_taken(web: Web) -> None:
 
 
 async def test_members(web: Web) -> None:
-    added = await web.ask("POST", "/admin/members", {"id": "n9", "address": "127.0.0.1:9", "learner": True})
+    added = await web.request(
+        "POST", "/admin/members", {"id": "n9", "address": "127.0.0.1:9", "learner": True}
+    )
     assert (added.status, [m["role"] for m in added.body["members"]]) == (200, ["leader", "learner"])
     for path, body, status in (
         ("/admin/members", {"id": "n9", "address": "127.0.0.1:9"}, 409),
@@ -253,17 +255,17 @@ async def test_members(web: Web) -> None:
         ("/admin/leader/transfer", {"to": "n9"}, 409),
         ("/admin/leader/transfer", {"to": "n1"}, 200),
     ):
-        assert (await web.ask("POST", path, body)).status == status, (path, body)
-    assert 'neumann_members{role="learner"} 1.0' in (await web.ask("GET", "/metrics")).body
-    removed = await web.ask("DELETE", "/admin/members/n9")
+        assert (await web.request("POST", path, body)).status == status, (path, body)
+    assert 'neumann_members{role="learner"} 1.0' in (await web.request("GET", "/metrics")).body
+    removed = await web.request("DELETE", "/admin/members/n9")
     assert (removed.status, removed.body["removed"]) == (200, ["n9"])
-    assert (await web.ask("DELETE", "/admin/members/n1")).status == 409
+    assert (await web.request("DELETE", "/admin/members/n1")).status == 409
 
 
 async def test_rejoin_refuses_an_empty_data_dir(web: Web) -> None:
     """A script with an empty variable must not set aside the state of just any node."""
     for data_dir in ("", None, 5, "/another"):
-        refused = await web.ask("POST", "/admin/rejoin", {"data_dir": data_dir})
+        refused = await web.request("POST", "/admin/rejoin", {"data_dir": data_dir})
         assert (refused.status, refused.body["code"]) == (400, "bad_input"), data_dir
 
 
@@ -286,16 +288,16 @@ async def test_each_post_takes_its_time_limit(web: Web) -> None:
         ("POST", "/admin/reload", {}),
         ("POST", "/admin/rejoin", {}),
     ):
-        for asked, given in ((f"{path}?timeout_s=0", body), (path, body | {"timeout_s": 0})):
-            refused = await web.ask(method, asked, given)
+        for target, given in ((f"{path}?timeout_s=0", body), (path, body | {"timeout_s": 0})):
+            refused = await web.request(method, target, given)
             assert refused.status == 400 and "timeout_s" in refused.body["error"], path
             assert "unknown" not in refused.body["error"], path
-    added = await web.ask("POST", "/admin/members?timeout_s=5", {"id": "n9", "address": "127.0.0.1:9"})
-    removed = await web.ask("DELETE", "/admin/members/n9?timeout_s=5")
+    added = await web.request("POST", "/admin/members?timeout_s=5", {"id": "n9", "address": "127.0.0.1:9"})
+    removed = await web.request("DELETE", "/admin/members/n9?timeout_s=5")
     assert added.status == removed.status == 200
 
 
-async def test_a_reload_that_nobody_waits_for_goes_on(node_config: Config) -> None:
+async def test_a_reload_continues_after_its_request_timed_out(node_config: Config) -> None:
     """The file system with the configuration does not answer: 504 when the time is over. The configuration is
     taken later."""
     released = threading.Event()
@@ -314,7 +316,7 @@ async def test_a_reload_that_nobody_waits_for_goes_on(node_config: Config) -> No
     try:
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node)
-            late = await client.ask("POST", "/admin/reload?timeout_s=0.05")
+            late = await client.request("POST", "/admin/reload?timeout_s=0.05")
             assert (late.status, late.body["code"]) == (504, "outcome_unknown") and not taken
             released.set()
             async with asyncio.timeout(10):
@@ -328,12 +330,12 @@ async def test_a_reload_that_nobody_waits_for_goes_on(node_config: Config) -> No
 
 
 async def test_a_scrub_reports_its_progress(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    await web.ask("POST", "/admin/snapshot")
-    begun = await web.ask("POST", "/admin/verify")
+    await web.request("PUT", "/kv/t/k", 1)
+    await web.request("POST", "/admin/snapshot")
+    begun = await web.request("POST", "/admin/verify")
     assert begun.status == 202 and begun.body["running"]
     async with asyncio.timeout(10):
-        while (now := (await web.ask("GET", "/admin/verify")).body)["running"]:
+        while (now := (await web.request("GET", "/admin/verify")).body)["running"]:
             await asyncio.sleep(0.01)
     assert now["files"] > 0 and now["damaged"] == 0 and now["last_success"]
 
@@ -342,9 +344,9 @@ async def test_restore_points_are_listed_from_the_log(node_config: Config) -> No
     """The list has restore points from before this start too."""
     for name in ("first", "second"):
         async with serving(node_config) as web:
-            made = await web.ask("POST", "/admin/restore-points?wait=false", {"name": name})
-            assert made.status == 200
-            listed = (await web.ask("GET", "/admin/restore-points")).body
+            created = await web.request("POST", "/admin/restore-points?wait=false", {"name": name})
+            assert created.status == 200
+            listed = (await web.request("GET", "/admin/restore-points")).body
     assert [point["name"] for point in listed["restore_points"]] == ["first", "second"]
-    assert listed["restore_points"][1]["index"] == made.body["index"]
+    assert listed["restore_points"][1]["index"] == created.body["index"]
     assert listed["first_index"] == 1

@@ -13,7 +13,7 @@ async def test_over_http(web, operations, expiring):
     puts = [{"table": "t", "key": str(n), "value": n} for n in range(operations)]
     for put in puts[:expiring]:
         put["expires_in"] = 60
-    refused = await web.ask("POST", "/kv", {"ops": [{"put": put} for put in puts]})
+    refused = await web.request("POST", "/kv", {"ops": [{"put": put} for put in puts]})
     assert refused.status == 413
     assert refused.body["detail"] == {"operations": operations, "expiring": expiring, "limit": 10}
 

@@ -46,9 +46,9 @@ async def test_silent_connections_end_for_new_ones(node_config: Config, connect:
     """Bug: 1,000 idle connections took every descriptor of the node, and it ended at its next file."""
     async with serving(few(node_config)) as client, aiohttp.ClientSession() as newcomer:
         silent = [await connect(client.url, b"GET /health HTTP") for _ in range(10)]
-        assert (await client.ask("GET", "/health")).status == 200
-        async with newcomer.get(f"{client.url}/health") as answer:
-            assert answer.status == 200
+        assert (await client.request("GET", "/health")).status == 200
+        async with newcomer.get(f"{client.url}/health") as response:
+            assert response.status == 200
         async with asyncio.timeout(10):
             for reader, _ in silent[:8]:
                 assert await reader.read() == b""

@@ -272,19 +272,19 @@ async def test_an_oversized_batch_is_counted_before_it_is_converted(web, monkeyp
     """Bug: each if_value became a read first, and too many reads were answered with 429."""
     monkeypatch.setattr(values, "from_json", None)
     ops = [{"check": {"table": "t", "key": "k", "if_value": 1}}] * 11
-    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 413
+    assert (await web.request("POST", "/kv", {"ops": ops})).status == 413
 
 
 async def test_a_body_with_too_many_items_gets_413(web):
-    assert (await web.ask("POST", "/query", {"sql": "SELECT 1", "params": [{}] * 200_000})).status == 413
-    assert (await web.ask("PUT", "/kv/t/k", [[]] * 4090)).status == 200
+    assert (await web.request("POST", "/query", {"sql": "SELECT 1", "params": [{}] * 200_000})).status == 413
+    assert (await web.request("PUT", "/kv/t/k", [[]] * 4090)).status == 200
 
 
 async def test_the_longest_keys_fit_into_a_request_line(node_config):
     """Bug: aiohttp refused a request line above 8190 bytes."""
     key = "é" * (KEY_BYTES_MAX // 2)
     async with serving(replace(node_config, limits=LimitsConfig(key_bytes_max=KEY_BYTES_MAX))) as web:
-        assert (await web.ask("PUT", f"/kv/t/{quote(key)}", 1)).status == 200
+        assert (await web.request("PUT", f"/kv/t/{quote(key)}", 1)).status == 200
         bounds = {"prefix": key, "start": key, "cursor": key, "stop": "ü" * len(key)}
         async with aiohttp.ClientSession() as session, session.get(f"{web.url}/kv/t", params=bounds) as reply:
             assert [row["key"] for row in (await reply.json())["rows"]] == [key]

@@ -16,7 +16,7 @@ from neumann.server.http_fast_path import FastPathConnection
 from tests.server.conftest import Web, serving
 
 _LAST = b"GET /health/live HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n"
-_TO_GENERAL = b"GET /health/live HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+_TO_AIOHTTP = b"GET /health/live HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
 _CHANGES = re.compile(rb'((?i:revision|index|etag)"?:? "?)\d+|(Date: |"time": "|X-Neumann-Time: )[\w:., -]+')
 
 
@@ -98,62 +98,62 @@ def served_by(web: Web, writer: asyncio.StreamWriter) -> Any:
     return ends.get(writer.get_extra_info("sockname"))
 
 
-async def ask(web: Web, *pieces: bytes) -> tuple[bytes, bool]:
+async def exchange(web: Web, *pieces: bytes) -> tuple[bytes, bool]:
     """What comes back until the end of the connection, and whether the quick way still had it after the first
     answer."""
     reader, writer = await connect(web)
-    answers = b""
+    responses = b""
     async with asyncio.timeout(20):
         for piece in pieces:
             writer.write(piece)
-            answers += await reader.read(1 << 20)
+            responses += await reader.read(1 << 20)
         served = served_by(web, writer)
         writer.write(_LAST)
         try:
-            answers += await reader.read()
+            responses += await reader.read()
         except ConnectionResetError:
-            answers += b"(reset)"
+            responses += b"(reset)"
     writer.close()
-    return _CHANGES.sub(rb"\1\2", answers), isinstance(served, FastPathConnection)
+    return _CHANGES.sub(rb"\1\2", responses), isinstance(served, FastPathConnection)
 
 
 @pytest.fixture
 async def filled(web: Web) -> Web:
     """A node with a row, whose revisions have three digits from now on."""
     for _ in range(100):
-        await web.ask("PUT", "/kv/t/k", "välue")
+        await web.request("PUT", "/kv/t/k", "välue")
     return web
 
 
 async def test_plain_requests_get_the_bytes_that_aiohttp_sends(filled: Web) -> None:
-    begin, _ = await ask(filled, _TO_GENERAL)
+    begin, _ = await exchange(filled, _TO_AIOHTTP)
     begin = begin[: begin.index(b"}") + 2]
     for name, sent in PLAIN.items():
-        quick, is_quick = await ask(filled, sent)
-        general, is_still_quick = await ask(filled, _TO_GENERAL, sent)
-        assert is_quick and not is_still_quick, name
-        assert begin + quick == general, name
+        fast, is_fast = await exchange(filled, sent)
+        fallback, is_still_fast = await exchange(filled, _TO_AIOHTTP, sent)
+        assert is_fast and not is_still_fast, name
+        assert begin + fast == fallback, name
 
 
 async def test_all_others_go_to_aiohttp(filled: Web) -> None:
-    begin, _ = await ask(filled, _TO_GENERAL)
+    begin, _ = await exchange(filled, _TO_AIOHTTP)
     begin = begin[: begin.index(b"}") + 2]
     for name, sent in NOT_PLAIN.items():
-        first, is_quick = await ask(filled, sent)
-        general, _ = await ask(filled, _TO_GENERAL, sent)
-        assert not is_quick, name
-        assert begin + first == general, name
+        first, is_fast = await exchange(filled, sent)
+        fallback, _ = await exchange(filled, _TO_AIOHTTP, sent)
+        assert not is_fast, name
+        assert begin + first == fallback, name
 
 
-async def test_the_next_request_may_come_before_the_answer(filled: Web) -> None:
-    """And in pieces: the answers have the order of the requests."""
+async def test_the_next_request_may_come_before_the_response(filled: Web) -> None:
+    """And in pieces: the responses have the order of the requests."""
     reader, writer = await connect(filled)
     for sent in (PLAIN["a put"], PLAIN["no row"], *(bytes([one]) for one in _LAST)):
         writer.write(sent)
         await asyncio.sleep(0)
     async with asyncio.timeout(20):
-        answers = await reader.read()
-    assert re.findall(rb"HTTP/1.1 (\d+)", answers) == [b"200", b"404", b"200"]
+        responses = await reader.read()
+    assert re.findall(rb"HTTP/1.1 (\d+)", responses) == [b"200", b"404", b"200"]
     writer.close()
 
 
@@ -166,32 +166,32 @@ async def test_an_idle_connection_ends(filled: Web, monkeypatch: pytest.MonkeyPa
     writer.close()
 
 
-async def test_who_reads_no_answers_gets_no_more(node_config: Config) -> None:
-    """Each answer waits until the one before it is on its way, so the node holds only one or two."""
+async def test_a_client_that_reads_no_responses_gets_no_more(node_config: Config) -> None:
+    """Each response waits until the previous one is in flight, so the node holds only one or two."""
     limits = replace(node_config.limits, value_bytes_max=1 << 20)
     async with serving(replace(node_config, limits=limits)) as web:
-        await web.ask("PUT", "/kv/t/k", "x" * 1_000_000)
+        await web.request("PUT", "/kv/t/k", "x" * 1_000_000)
         _, writer = await connect(web)
         while (served := served_by(web, writer)) is None:
             await asyncio.sleep(0.001)
         transport, most = served.transport, 0
         for _ in range(50):
             writer.write(PLAIN["a row"])
-            await web.ask("GET", "/health/live")
+            await web.request("GET", "/health/live")
             most = max(most, transport.get_write_buffer_size())
         assert 0 < most < 3_000_000
         writer.transport.abort()
         while served.transport is not None:
-            await web.ask("GET", "/health/live")
+            await web.request("GET", "/health/live")
 
 
-async def test_a_request_in_progress_is_answered_before_the_end(
+async def test_a_request_in_progress_completes_before_shutdown(
     node_config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = Applier._run
     async with serving(node_config) as web:
         assert web.node.replica is not None and web.server is not None
-        await web.ask("PUT", "/kv/t/before", 0)  # the node has applied its own first entry
+        await web.request("PUT", "/kv/t/before", 0)  # the node has applied its own first entry
         reader, writer = await connect(web)
         monkeypatch.setattr(Applier, "_run", lambda self: None)
         writer.write(PLAIN["a put"])

@@ -16,10 +16,10 @@ from tests.server.conftest import Web
 
 async def test_a_row_is_read_as_it_was_written(web: Web) -> None:
     value = {"name": "Berlin", "population": 3_426_354, "area": 891.8, "tags": ["a", None, True]}
-    put = await web.ask("PUT", "/kv/cities/berlin", value)
+    put = await web.request("PUT", "/kv/cities/berlin", value)
     assert put.status == 200
     revision = put.body["revision"]
-    got = await web.ask("GET", "/kv/cities/berlin")
+    got = await web.request("GET", "/kv/cities/berlin")
     assert (got.status, got.body) == (200, value)
     assert got.headers["etag"] == f'"{revision}"' == put.headers["etag"]
     assert got.headers["x-neumann-node"] == "n1"
@@ -28,57 +28,57 @@ async def test_a_row_is_read_as_it_was_written(web: Web) -> None:
 
 
 async def test_null_is_a_value_and_absent_is_not(web: Web) -> None:
-    assert (await web.ask("PUT", "/kv/t/k", b"null")).status == 200
-    assert (await web.ask("GET", "/kv/t/k")).body is None
-    absent = await web.ask("GET", "/kv/t/other")
+    assert (await web.request("PUT", "/kv/t/k", b"null")).status == 200
+    assert (await web.request("GET", "/kv/t/k")).body is None
+    absent = await web.request("GET", "/kv/t/other")
     assert (absent.status, absent.body["code"]) == (404, "not_found")
 
 
 async def test_delete(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    first = await web.ask("DELETE", "/kv/t/k")
-    second = await web.ask("DELETE", "/kv/t/k")
+    await web.request("PUT", "/kv/t/k", 1)
+    first = await web.request("DELETE", "/kv/t/k")
+    second = await web.request("DELETE", "/kv/t/k")
     assert first.status == second.status == 200
     assert second.body["revision"] == first.body["revision"] + 1
-    assert (await web.ask("GET", "/kv/t/k")).status == 404
+    assert (await web.request("GET", "/kv/t/k")).status == 404
 
 
 async def test_keys_with_slashes_blanks_and_other_scripts(web: Web) -> None:
     for path, key in (("a/b", "a/b"), ("c%2Fd", "c/d"), ("x%20y", "x y"), ("%E4%BA%AC", "京")):
-        assert (await web.ask("PUT", f"/kv/t/{path}", key)).status == 200
-    rows = (await web.ask("GET", "/kv/t")).body["rows"]
+        assert (await web.request("PUT", f"/kv/t/{path}", key)).status == 200
+    rows = (await web.request("GET", "/kv/t")).body["rows"]
     assert [row["key"] for row in rows] == sorted(["a/b", "c/d", "x y", "京"])
     assert all(row["key"] == row["value"] for row in rows)
 
 
 async def test_conditions_are_those_of_http(web: Web) -> None:
     absent = {"If-None-Match": "*"}
-    first = await web.ask("PUT", "/kv/t/k", 1, headers=absent)
+    first = await web.request("PUT", "/kv/t/k", 1, headers=absent)
     assert first.status == 200
-    again = await web.ask("PUT", "/kv/t/k", 2, headers=absent)
+    again = await web.request("PUT", "/kv/t/k", 2, headers=absent)
     assert (again.status, again.body["code"]) == (412, "condition")
-    second = await web.ask("PUT", "/kv/t/k", 2, headers={"If-Match": first.headers["etag"]})
+    second = await web.request("PUT", "/kv/t/k", 2, headers={"If-Match": first.headers["etag"]})
     assert second.status == 200
-    stale = await web.ask("DELETE", "/kv/t/k", headers={"If-Match": first.headers["etag"]})
+    stale = await web.request("DELETE", "/kv/t/k", headers={"If-Match": first.headers["etag"]})
     assert stale.status == 412
-    assert (await web.ask("GET", "/kv/t/k")).body == 2
+    assert (await web.request("GET", "/kv/t/k")).body == 2
 
 
 async def test_a_client_that_has_a_row_gets_no_body(web: Web) -> None:
     """A browser sends the ETag back by itself, and shows the row that it has after a 304."""
-    tag = (await web.ask("PUT", "/kv/t/k", 1)).headers["etag"]
+    tag = (await web.request("PUT", "/kv/t/k", 1)).headers["etag"]
     for known in (tag, f"W/{tag}", f'"999", {tag}', "*"):
-        assert (await web.ask("GET", "/kv/t/k", headers={"If-None-Match": known})).status == 304
-    assert (await web.ask("GET", "/kv/t/k", headers={"If-None-Match": '"999"'})).body == 1
+        assert (await web.request("GET", "/kv/t/k", headers={"If-None-Match": known})).status == 304
+    assert (await web.request("GET", "/kv/t/k", headers={"If-None-Match": '"999"'})).body == 1
 
 
 async def test_an_address_that_is_not_utf_8_is_refused(web: Web) -> None:
     """Bug: the byte FF in a key became the three characters %FF, which are another key."""
     for path in ("/kv/t/%FF", "/kv/t?prefix=%C3", "/kv/K%F6ln/k"):
-        refused = await web.ask("GET", path)
+        refused = await web.request("GET", path)
         assert refused.status == 400 and "is not UTF-8" in refused.body["error"]
-    assert (await web.ask("PUT", "/kv/t/%25FF%", 1)).status == 200
-    assert [row["key"] for row in (await web.ask("GET", "/kv/t")).body["rows"]] == ["%FF%"]
+    assert (await web.request("PUT", "/kv/t/%25FF%", 1)).status == 200
+    assert [row["key"] for row in (await web.request("GET", "/kv/t")).body["rows"]] == ["%FF%"]
 
 
 CONDITIONS_THAT_MAKE_NO_SENSE: list[Any] = [
@@ -94,9 +94,9 @@ CONDITIONS_THAT_MAKE_NO_SENSE: list[Any] = [
 
 async def test_conditions_that_make_no_sense(web: Web) -> None:
     for headers in CONDITIONS_THAT_MAKE_NO_SENSE:
-        refused = await web.ask("PUT", "/kv/t/k", 1, headers=headers)
+        refused = await web.request("PUT", "/kv/t/k", 1, headers=headers)
         assert (refused.status, refused.body["code"]) == (400, "bad_input")
-        assert (await web.ask("GET", "/kv/t/k")).status == 404
+        assert (await web.request("GET", "/kv/t/k")).status == 404
 
 
 CONDITIONS_THAT_A_ROUTE_DOES_NOT_READ: list[Any] = [
@@ -109,39 +109,39 @@ CONDITIONS_THAT_A_ROUTE_DOES_NOT_READ: list[Any] = [
 
 
 async def test_a_condition_that_a_route_does_not_read_is_refused(web: Web) -> None:
-    """It would be ignored otherwise, and the write would replace what somebody else has written."""
-    await web.ask("PUT", "/kv/t/k", "of somebody else")
+    """It would be ignored otherwise, and the write would replace what another client has written."""
+    await web.request("PUT", "/kv/t/k", "of another client")
     batch = {"ops": [{"put": {"table": "t", "key": "k", "value": "lost update"}}]}
     for method, path, name, value in CONDITIONS_THAT_A_ROUTE_DOES_NOT_READ:
-        refused = await web.ask(method, path, batch, headers={name: value})
+        refused = await web.request(method, path, batch, headers={name: value})
         assert (refused.status, refused.body["code"]) == (400, "bad_input")
         assert name in refused.body["error"]
-    assert (await web.ask("GET", "/kv/t/k")).body == "of somebody else"
+    assert (await web.request("GET", "/kv/t/k")).body == "of another client"
 
 
 async def test_the_last_put_of_a_batch_decides_the_expiry(web: Web) -> None:
     puts = [("kept", {"expires_in": 60}), ("kept", {}), ("brief", {}), ("brief", {"expires_in": 60})]
     ops = [{"put": {"table": "t", "key": key, "value": 1, **expiry}} for key, expiry in puts]
-    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 200
-    records = (await web.ask("GET", "/kv/neumann_expiry")).body["rows"]
+    assert (await web.request("POST", "/kv", {"ops": ops})).status == 200
+    records = (await web.request("GET", "/kv/neumann_expiry")).body["rows"]
     assert [record["value"]["key"] for record in records] == ["brief"]
 
 
 async def test_a_batch_is_all_or_nothing(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/old", "here")
+    await web.request("PUT", "/kv/t/old", "here")
     ops: list[Any] = [
         {"put": {"table": "t", "key": "new", "value": {"$bytes": "AAE="}, "if_absent": True}},
         {"delete": {"table": "t", "key": "old"}},
         {"check": {"table": "t", "key": "old", "if_value": "here"}},
     ]
-    done = await web.ask("POST", "/kv", {"ops": ops})
+    done = await web.request("POST", "/kv", {"ops": ops})
     assert done.status == 200
-    rows = (await web.ask("GET", "/kv/t")).body["rows"]
+    rows = (await web.request("GET", "/kv/t")).body["rows"]
     assert [(row["key"], row["value"]) for row in rows] == [("new", {"$bytes": "AAE="})]
     assert rows[0]["revision"] == done.body["revision"]
     ops[0]["put"]["value"] = "other"
-    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 412
-    assert (await web.ask("GET", "/kv/t")).body["rows"] == rows
+    assert (await web.request("POST", "/kv", {"ops": ops})).status == 412
+    assert (await web.request("GET", "/kv/t")).body["rows"] == rows
 
 
 async def test_if_value_compares_values_and_not_their_bytes(web: Web) -> None:
@@ -155,11 +155,11 @@ async def test_if_value_compares_values_and_not_their_bytes(web: Web) -> None:
         "null": 412,
     }
     for text, status in wanted.items():
-        await web.ask("PUT", "/kv/t/k", stored)
+        await web.request("PUT", "/kv/t/k", stored)
         row = {"table": "t", "key": "k", "value": 1, "if_value": json.loads(text)}
-        assert (await web.ask("POST", "/kv", {"ops": [{"put": row}]})).status == status
+        assert (await web.request("POST", "/kv", {"ops": [{"put": row}]})).status == status
     absent = {"table": "t", "key": "absent", "value": 1, "if_value": None}
-    assert (await web.ask("POST", "/kv", {"ops": [{"put": absent}]})).status == 412
+    assert (await web.request("POST", "/kv", {"ops": [{"put": absent}]})).status == 412
 
 
 BATCHES_THAT_ARE_REFUSED: list[Any] = [
@@ -189,22 +189,22 @@ BATCHES_THAT_ARE_REFUSED: list[Any] = [
 
 async def test_batches_that_are_refused(web: Web) -> None:
     for body in BATCHES_THAT_ARE_REFUSED:
-        refused = await web.ask("POST", "/kv", body)
+        refused = await web.request("POST", "/kv", body)
         assert (refused.status, refused.body["code"]) == (400, "bad_input")
-        assert (await web.ask("GET", "/kv")).body == {"tables": []}
+        assert (await web.request("GET", "/kv")).body == {"tables": []}
 
 
 async def test_a_condition_that_is_off(web: Web) -> None:
     """A program that always sends the key was refused."""
     for row in ({"if_absent": False}, {"if_revision": None}, {"if_absent": False, "if_value": 1}):
         op = {"put": {"table": "t", "key": "k", "value": 1, **row}}
-        assert (await web.ask("POST", "/kv", {"ops": [op]})).status == 200
+        assert (await web.request("POST", "/kv", {"ops": [op]})).status == 200
 
 
-async def test_a_condition_that_fails_says_which_one(web: Web) -> None:
+async def test_a_failed_condition_is_named(web: Web) -> None:
     ops = [{"check": {"table": "t", "key": key, "if_value": 1}} for key in "ab"]
-    await web.ask("PUT", "/kv/t/a", 1)
-    refused = await web.ask("POST", "/kv", {"ops": ops})
+    await web.request("PUT", "/kv/t/a", 1)
+    refused = await web.request("POST", "/kv", {"ops": ops})
     assert refused.status == 412
     assert refused.body["error"].startswith("t/b, if_value: the condition does not hold")
     assert refused.body["detail"] == {"table": "t", "key": "b"}
@@ -212,24 +212,24 @@ async def test_a_condition_that_fails_says_which_one(web: Web) -> None:
         {"delete": {"table": "t", "key": "c"}},
         {"check": {"table": "t", "key": "a", "if_absent": True}},
     ]
-    refused = await web.ask("POST", "/kv", {"ops": ops})
+    refused = await web.request("POST", "/kv", {"ops": ops})
     assert refused.body["detail"] == {"table": "t", "key": "a", "failed": [3, 4]}
 
 
 async def test_scan_with_every_bound_and_a_cursor(web: Web) -> None:
     keys = [f"k{number:02}" for number in range(9)]
     ops = [{"put": {"table": "t", "key": key, "value": key}} for key in keys]
-    await web.ask("POST", "/kv", {"ops": ops})
-    await web.ask("PUT", "/kv/u/other", 1)
+    await web.request("POST", "/kv", {"ops": ops})
+    await web.request("PUT", "/kv/u/other", 1)
 
     async def scan(query: str) -> list[str]:
-        found: list[str] = []
+        scanned: list[str] = []
         cursor = ""
         while True:
-            page = (await web.ask("GET", f"/kv/t?{query}{cursor}")).body
-            found += [row["key"] for row in page["rows"]]
+            page = (await web.request("GET", f"/kv/t?{query}{cursor}")).body
+            scanned += [row["key"] for row in page["rows"]]
             if page["cursor"] is None:
-                return found
+                return scanned
             cursor = f"&cursor={page['cursor']}"
 
     assert await scan("limit=4") == keys
@@ -239,7 +239,7 @@ async def test_scan_with_every_bound_and_a_cursor(web: Web) -> None:
     assert await scan("limit=3&prefix=k0") == keys
     assert await scan("prefix=k07&reverse=true") == ["k07"]
     assert await scan("prefix=x") == []
-    assert (await web.ask("GET", "/kv")).body == {"tables": ["t", "u"]}
+    assert (await web.request("GET", "/kv")).body == {"tables": ["t", "u"]}
 
 
 PARAMETERS_THAT_ARE_REFUSED: list[Any] = [
@@ -257,22 +257,22 @@ PARAMETERS_THAT_ARE_REFUSED: list[Any] = [
 
 async def test_parameters_that_are_refused(web: Web) -> None:
     for path in PARAMETERS_THAT_ARE_REFUSED:
-        refused = await web.ask("GET", path)
+        refused = await web.request("GET", path)
         assert (refused.status, refused.body["code"]) == (400, "bad_input")
 
 
 async def test_limits(web: Web) -> None:
     """The node of this test accepts keys of 64 bytes, values of 4096 bytes, and batches of 10 rows."""
-    assert (await web.ask("PUT", "/kv/t/" + "k" * 64, "x" * 4093)).status == 200
+    assert (await web.request("PUT", "/kv/t/" + "k" * 64, "x" * 4093)).status == 200
     for path, body in (("/kv/t/" + "k" * 65, 1), ("/kv/t/k", "x" * 4094)):
-        refused = await web.ask("PUT", path, body)
+        refused = await web.request("PUT", path, body)
         assert (refused.status, refused.body["code"]) == (413, "too_large")
         assert "limit" in refused.body["error"]
     ops = [{"delete": {"table": "t", "key": str(number)}} for number in range(11)]
-    assert (await web.ask("POST", "/kv", {"ops": ops})).status == 413
-    huge = await web.ask("PUT", "/kv/t/k", io.BytesIO(b"1" * (17 << 20)))
+    assert (await web.request("POST", "/kv", {"ops": ops})).status == 413
+    huge = await web.request("PUT", "/kv/t/k", io.BytesIO(b"1" * (17 << 20)))
     assert (huge.status, huge.body["code"]) == (413, "too_large")
-    assert (await web.ask("GET", "/kv/t/k")).status == 404
+    assert (await web.request("GET", "/kv/t/k")).status == 404
 
 
 BODIES_THAT_ARE_NO_VALUE: list[Any] = [
@@ -288,9 +288,9 @@ BODIES_THAT_ARE_NO_VALUE: list[Any] = [
 
 async def test_bodies_that_are_no_value(web: Web) -> None:
     for body in BODIES_THAT_ARE_NO_VALUE:
-        refused = await web.ask("PUT", "/kv/t/k", body)
+        refused = await web.request("PUT", "/kv/t/k", body)
         assert (refused.status, refused.body["code"]) == (400, "bad_input")
-        assert (await web.ask("GET", "/kv/t/k")).status == 404
+        assert (await web.request("GET", "/kv/t/k")).status == 404
 
 
 NAMES_THAT_ADDRESS_NO_ROW: list[Any] = ["/kv/t/%00", "/kv/%00/k", "/kv/" + "t" * 256 + "/k"]
@@ -298,45 +298,47 @@ NAMES_THAT_ADDRESS_NO_ROW: list[Any] = ["/kv/t/%00", "/kv/%00/k", "/kv/" + "t" *
 
 async def test_names_that_address_no_row(web: Web) -> None:
     for path in NAMES_THAT_ADDRESS_NO_ROW:
-        assert (await web.ask("PUT", path, 1)).status == 400
+        assert (await web.request("PUT", path, 1)).status == 400
 
 
 async def test_values_of_other_clients_are_shown(web: Web) -> None:
     """A client of the RPC port may store values that JSON does not have."""
     await web.node.write(encode_put("t", "k", pack_value({1: b"\x00", "n": float("inf")})))
     shown = {"$map": [[1, {"$bytes": "AA=="}], ["n", {"$float": "inf"}]]}
-    assert (await web.ask("GET", "/kv/t/k")).body == shown
+    assert (await web.request("GET", "/kv/t/k")).body == shown
 
 
 async def test_stale_reads_need_no_leader_and_see_what_is_applied(web: Web) -> None:
-    await web.ask("PUT", "/kv/t/k", 1)
-    assert (await web.ask("GET", "/kv/t/k?stale=true")).body == 1
-    assert (await web.ask("GET", "/kv/t?stale=true")).body["rows"][0]["key"] == "k"
+    await web.request("PUT", "/kv/t/k", 1)
+    assert (await web.request("GET", "/kv/t/k?stale=true")).body == 1
+    assert (await web.request("GET", "/kv/t?stale=true")).body["rows"][0]["key"] == "k"
 
 
 async def test_a_write_has_a_time_limit(web: Web, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (await web.ask("PUT", "/kv/t/before", 0)).status == 200
+    assert (await web.request("PUT", "/kv/t/before", 0)).status == 200
     monkeypatch.setattr(Applier, "_run", lambda self: None)
-    late = await web.ask("PUT", "/kv/t/k?timeout_s=0.05", 1)
+    late = await web.request("PUT", "/kv/t/k?timeout_s=0.05", 1)
     assert (late.status, late.body["code"]) == (504, "outcome_unknown")
     assert "within 0.05 s" in late.body["error"] and "read the row" in late.body["remedy"]
 
 
 async def test_too_many_writes_at_once_get_429(web: Web, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The answer says that nothing was done, and when to try again. The error is the same as over RPC."""
+    """The response says that nothing was done, and when to try again. The error is the same as over RPC."""
     replica = web.node.replica
     assert replica is not None
-    assert (await web.ask("PUT", "/kv/t/before", 0)).status == 200  # the node has applied its own first entry
+    assert (
+        await web.request("PUT", "/kv/t/before", 0)
+    ).status == 200  # the node has applied its own first entry
     run = Applier._run
     monkeypatch.setattr(replica.proposer, "_unanswered_bytes_max", 1)
     monkeypatch.setattr(Applier, "_run", lambda self: None)
-    first = asyncio.create_task(web.ask("PUT", "/kv/t/first", 1))
+    first = asyncio.create_task(web.request("PUT", "/kv/t/first", 1))
     while not replica.proposer._unanswered_bytes:
         await asyncio.sleep(0.001)
-    refused = await web.ask("PUT", "/kv/t/second", 2)
+    refused = await web.request("PUT", "/kv/t/second", 2)
     assert (refused.status, refused.body["code"]) == (429, "back_pressure")
     assert refused.headers["retry-after"] == "1" and refused.body["remedy"]
     monkeypatch.setattr(Applier, "_run", run)
     replica.applier.wake()
     assert (await first).status == 200
-    assert (await web.ask("GET", "/kv/t/second")).status == 404
+    assert (await web.request("GET", "/kv/t/second")).status == 404

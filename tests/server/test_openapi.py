@@ -36,33 +36,33 @@ class Document:
         path = url.partition("?")[0]
         plain = [key for key in self.operations if key == (method, path)]
         slashes = {"key": ".+"}
-        found = plain or [
+        matching = plain or [
             key
             for key in self.operations
             if key[0] == method
             and re.fullmatch(re.sub(r"\{(\w+)\}", lambda m: slashes.get(m[1], "[^/]+"), key[1]), path)
         ]
-        [only] = found
+        [only] = matching
         return only
 
     def check(self, schema: dict[str, Any], value: object) -> None:
         """Raises if the value does not match the schema."""
-        whole = {"$ref": "#/wanted", "wanted": schema, "components": self.read["components"]}
-        Draft202012Validator(whole).validate(value)
+        root = {"$ref": "#/wanted", "wanted": schema, "components": self.read["components"]}
+        Draft202012Validator(root).validate(value)
 
     def check_reply(self, operation: dict[str, Any], reply: Reply) -> None:
-        """The document has the status of this answer, and its type and schema match."""
+        """The document has the status of this response, and its type and schema match."""
         responses, shared = operation["responses"], self.read["components"]["responses"]
         status = str(reply.status)
-        said = responses.get(status) or shared[status]
-        if "$ref" in said:
-            said = shared[said["$ref"].rpartition("/")[2]]
+        declared = responses.get(status) or shared[status]
+        if "$ref" in declared:
+            declared = shared[declared["$ref"].rpartition("/")[2]]
         content_type = reply.headers["content-type"].partition(";")[0]
-        self.check(said["content"][content_type]["schema"], reply.body)
+        self.check(declared["content"][content_type]["schema"], reply.body)
 
 
 async def document_of(web: Web) -> Document:
-    reply = await web.ask("GET", "/openapi.json")
+    reply = await web.request("GET", "/openapi.json")
     assert (reply.status, reply.headers["content-type"]) == (200, "application/json")
     return Document(reply.body)
 
@@ -100,7 +100,7 @@ def filled(path: str) -> str:
     return re.sub(r"\{\w+\}", "x", path)
 
 
-WRONG: dict[str, str] = {"boolean": "maybe", "integer": "0", "number": "0"}
+INVALID: dict[str, str] = {"boolean": "maybe", "integer": "0", "number": "0"}
 
 
 async def test_only_documented_parameters_are_accepted(web: Web) -> None:
@@ -115,8 +115,8 @@ async def test_only_documented_parameters_are_accepted(web: Web) -> None:
     assert everywhere >= {"stale", "timeout_s", "wait", "limit", "cursor"}
     for (method, path), known in queries.items():
         for name in sorted(everywhere | {"unheard_of"}):
-            value = WRONG.get(known.get(name, {}).get("type"), "text")
-            reply = await web.ask(method, f"{filled(path)}?{name}={value}")
+            value = INVALID.get(known.get(name, {}).get("type"), "text")
+            reply = await web.request(method, f"{filled(path)}?{name}={value}")
             if name not in known:
                 assert reply.status == 400 and f"unknown parameter '{name}'" in reply.body["error"], path
             elif known[name]["type"] == "string":
@@ -139,10 +139,12 @@ async def test_only_documented_keys_are_accepted(web: Web) -> None:
             assert (method, path) == ("PUT", "/kv/{table}/{key}")
             continue
         for name in sorted(everywhere):
-            reply = await web.ask(method, filled(path), {name: {"of": "no type"} if name != "params" else 1})
+            reply = await web.request(
+                method, filled(path), {name: {"of": "no type"} if name != "params" else 1}
+            )
             assert reply.status == 400, (path, name)
-            said = f"{name} must be" if name in known else f"unknown key '{name}'"
-            assert reply.body["error"].startswith(said), (path, name)
+            expected = f"{name} must be" if name in known else f"unknown key '{name}'"
+            assert reply.body["error"].startswith(expected), (path, name)
 
 
 # One request for each operation, in this order, as curl would send it: method, URL, body, status. {id} is the
@@ -207,7 +209,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
 
 
 async def test_an_example_of_each(web: Web) -> None:
-    """Each request and each answer match the document."""
+    """Each request and each response match the document."""
     document = await document_of(web)
     seen, snapshot = set(), ""
     for method, url, body, status in EXAMPLES:
@@ -217,7 +219,7 @@ async def test_an_example_of_each(web: Web) -> None:
         if body is not None:
             sent = operation["requestBody"]["content"]["application/json"]["schema"]
             document.check(sent, body)
-        reply = await web.ask(method, url.replace("{id}", snapshot), body)
+        reply = await web.request(method, url.replace("{id}", snapshot), body)
         assert reply.status == status, (method, url, reply.body)
         document.check_reply(operation, reply)
         if (method, url) == ("POST", "/admin/snapshot"):
@@ -240,16 +242,16 @@ async def test_documented_headers_have_an_effect(web: Web) -> None:
         (("GET", "/kv/{table}"), "Last-Event-ID"),
         (("GET", row), "If-None-Match"),
     }
-    await web.ask("PUT", "/kv/t/k", 1)
-    known = await web.ask("GET", "/kv/t/k", headers={"If-None-Match": "*"})
+    await web.request("PUT", "/kv/t/k", 1)
+    known = await web.request("GET", "/kv/t/k", headers={"If-None-Match": "*"})
     document.check_reply(document.operations["GET", row], known)
     for method, header in (("PUT", {"If-None-Match": "*"}), ("DELETE", {"If-Match": '"999"'})):
-        refused = await web.ask(method, "/kv/t/k", 2 if method == "PUT" else None, headers=header)
+        refused = await web.request(method, "/kv/t/k", 2 if method == "PUT" else None, headers=header)
         assert refused.status == 412
         document.check_reply(document.operations[method, row], refused)
-    made = (await web.ask("POST", "/admin/snapshot")).body["id"]
-    path = f"/admin/snapshots/{made}/files/manifest"
-    part = await web.ask("GET", path, headers={"Range": "bytes=0-3"})
+    snapshot_id = (await web.request("POST", "/admin/snapshot")).body["id"]
+    path = f"/admin/snapshots/{snapshot_id}/files/manifest"
+    part = await web.request("GET", path, headers={"Range": "bytes=0-3"})
     assert part.status == 206
     document.check_reply(document.operations["GET", file], part)
 
@@ -259,25 +261,25 @@ async def test_the_document_has_every_error(web: Web) -> None:
     components = document.read["components"]
     classes = all_error_classes()
     assert components["schemas"]["Error"]["properties"]["code"]["enum"] == sorted(classes)
-    told = {
+    documented = {
         (int(status), code)
         for status, response in components["responses"].items()
         if status != "default"
         for code in response["description"].split(", ")
     }
-    assert told == {(error.http_status, code) for code, error in classes.items()}
+    assert documented == {(error.http_status, code) for code, error in classes.items()}
 
 
 async def test_routes_need_the_token_as_documented(node_config: Config, tmp_path: Path) -> None:
     """The token protects the document itself too."""
     config = replace(node_config, security=SecurityConfig(token_file=str(tmp_path / "token")))
     async with serving(config) as web:
-        assert (await web.ask("GET", "/openapi.json")).status == 401
+        assert (await web.request("GET", "/openapi.json")).status == 401
         right = {"Authorization": "Bearer s3cret"}
-        document = Document((await web.ask("GET", "/openapi.json", headers=right)).body)
+        document = Document((await web.request("GET", "/openapi.json", headers=right)).body)
         assert document.read["security"] == [{"token": []}, {}]
         assert document.read["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
         for (method, path), operation in document.operations.items():
-            reply = await web.ask(method, filled(path))
+            reply = await web.request(method, filled(path))
             is_open = operation.get("security") == []
             assert (reply.status == 401) == ("401" in operation["responses"]) == (not is_open), path

@@ -20,20 +20,20 @@ async def call(web):
 
 
 async def test_a_snapshot_is_copied_over_rpc(web, call):
-    await web.ask("PUT", "/kv/t/k", 1)
+    await web.request("PUT", "/kv/t/k", 1)
     snapshot = (await call("op.snapshot"))["id"]
     info = await call("op.snapshot_info", id=snapshot)
     assert info["tables"]
     for name in ("manifest", *(table_name(bytes.fromhex(table["digest"])) for table in info["tables"])):
-        whole = (await web.ask("GET", f"/admin/snapshots/{snapshot}/files/{name}")).body
+        over_http = (await web.request("GET", f"/admin/snapshots/{snapshot}/files/{name}")).body
         head = await call("op.snapshot_read", id=snapshot, name=name, length=10)
         rest = await call("op.snapshot_read", id=snapshot, name=name, offset=10)
-        assert (head["data"] + rest["data"], head["size"]) == (whole, len(whole))
+        assert (head["data"] + rest["data"], head["size"]) == (over_http, len(over_http))
     while (content := await call("op.snapshot_content", id=snapshot))["rows"] is None:
         pass
     assert content["rows"] == 1
     assert (await call("op.cluster_info"))["cluster_id"] == info["cluster_id"]
-    assert (await call("op.status")).keys() == (await web.ask("GET", "/admin/status")).body.keys()
+    assert (await call("op.status")).keys() == (await web.request("GET", "/admin/status")).body.keys()
 
 
 async def test_bad_inputs_are_refused(call):

@@ -1,4 +1,4 @@
-"""A page of another origin can't make a node do anything, and what a node answers is safe in a browser."""
+"""A page of another origin can't make a node do anything, and what a node returns is safe in a browser."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ STRANGERS = (
 )
 
 
-async def answers_of_all_routes(web: Web, headers: dict[str, str]) -> list[tuple[str, Reply]]:
+async def replies_of_all_routes(web: Web, headers: dict[str, str]) -> list[tuple[str, Reply]]:
     assert web.server is not None
-    found = []
+    replies = []
     for route in web.server.routes.all:
         path = re.sub(r"\{\w+\}", "x", route.plain_path)
         for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
-            found.append((f"{method} {path}", await web.ask(method, path, headers=headers)))
-    assert len(found) > 50
-    return found
+            replies.append((f"{method} {path}", await web.request(method, path, headers=headers)))
+    assert len(replies) > 50
+    return replies
 
 
 async def test_every_route_refuses_a_page_of_another_origin(
     node_config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With the right token too, and a route that somebody adds later."""
+    """With the right token too, and a route that is added later."""
     monkeypatch.setattr(admin, "Routes", lambda *owners: Routes(*owners, Planted()))
     with_token = replace(
         node_config, security=SecurityConfig(token_file=f"{node_config.node.data_dir}/../token")
@@ -47,18 +47,18 @@ async def test_every_route_refuses_a_page_of_another_origin(
         async with serving(config) as web:
             for headers in STRANGERS:
                 sent = {**headers, "Authorization": "Bearer s3cret"}
-                for name, reply in await answers_of_all_routes(web, sent):
+                for name, reply in await replies_of_all_routes(web, sent):
                     assert reply.status == 403, (name, headers)
                     assert name.startswith("HEAD") or reply.body["code"] == "forbidden"
             right = {"Authorization": "Bearer s3cret"}
-            assert (await web.ask("POST", "/planted", headers=right)).status == 200
-            assert (await web.ask("GET", "/kv", headers=right)).body == {"tables": []}
+            assert (await web.request("POST", "/planted", headers=right)).status == 200
+            assert (await web.request("GET", "/kv", headers=right)).body == {"tables": []}
 
 
 async def test_a_link_may_open_a_page_and_nothing_else(web: Web) -> None:
     link = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
-    assert (await web.ask("GET", "/", headers=link)).status == 200
-    assert (await web.ask("POST", "/admin/writes/pause", headers=link)).status == 403
+    assert (await web.request("GET", "/", headers=link)).status == 200
+    assert (await web.request("POST", "/admin/writes/pause", headers=link)).status == 403
 
 
 async def test_a_strangers_name_for_this_machine(node_config: Config, tmp_path: Path) -> None:
@@ -77,23 +77,23 @@ async def check_names(web: Web, port: str, names: dict[str, int]) -> None:
     for name, status in names.items():
         for own in ({"Origin": f"http://{name.lower()}:{port}"}, {"Sec-Fetch-Site": "same-origin"}):
             headers = {"Host": f"{name}:{port}", "Authorization": "Bearer s3cret", **own}
-            assert (await web.ask("PUT", "/kv/t/k", 1, headers=headers)).status == status, headers
+            assert (await web.request("PUT", "/kv/t/k", 1, headers=headers)).status == status, headers
 
 
-async def test_programs_go_on_working(web: Web) -> None:
+async def test_programs_are_not_affected(web: Web) -> None:
     """curl -d sends the content type of a form, and any name of this machine."""
     headers = {"Content-Type": "application/x-www-form-urlencoded", "Host": "any.name.example"}
-    assert (await web.ask("PUT", "/kv/t/k", b"1", headers=headers)).status == 200
-    assert (await web.ask("GET", "/kv/t/k", headers=headers)).body == 1
+    assert (await web.request("PUT", "/kv/t/k", b"1", headers=headers)).status == 200
+    assert (await web.request("GET", "/kv/t/k", headers=headers)).body == 1
 
 
-async def test_every_answer_is_safe_in_a_browser(web: Web) -> None:
-    made: dict[str, Any] = (await web.ask("POST", "/admin/snapshot")).body
-    file = await web.ask("GET", f"/admin/snapshots/{made['id']}/files/manifest")
-    nowhere = await web.ask("GET", "/nowhere")
-    answers = [*await answers_of_all_routes(web, {}), ("a file", file), ("nowhere", nowhere)]
+async def test_every_response_is_safe_in_a_browser(web: Web) -> None:
+    snapshot: dict[str, Any] = (await web.request("POST", "/admin/snapshot")).body
+    file = await web.request("GET", f"/admin/snapshots/{snapshot['id']}/files/manifest")
+    nowhere = await web.request("GET", "/nowhere")
+    replies = [*await replies_of_all_routes(web, {}), ("a file", file), ("nowhere", nowhere)]
     assert {file.status, nowhere.status} == {200, 404}
-    for name, reply in answers:
+    for name, reply in replies:
         policy = reply.headers["content-security-policy"]
         assert "default-src 'none'" in policy and "frame-ancestors 'none'" in policy, name
         assert reply.headers["x-content-type-options"] == "nosniff", name

@@ -70,7 +70,7 @@ def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
 
 
 def test_it_is_fresh_while_the_repository_is_read(browser, tmp_path, monkeypatch):
-    """Bug: the whole page stood still until a large or distant repository had answered."""
+    """Bug: the whole page stalled until a large or distant repository had answered."""
     monkeypatch.setenv("NEUMANN_SSH", "sh -c 'cat >/dev/null; exit' --")  # it never answers
     with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": "slow:/backups"}}) as slow:
         slow.start("--bootstrap")
@@ -83,8 +83,8 @@ def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     show(browser, member.admin_url)
     browser.click("#snapshot")
     browser.wait("done.innerText.startsWith('snapshot ')")
-    made = browser.run("return done.innerText").split()[1]
-    assert made in [one["id"] for one in member.must_request("GET", "/admin/snapshots")["snapshots"]]
+    snapshot_id = browser.run("return done.innerText").split()[1]
+    assert snapshot_id in [one["id"] for one in member.must_request("GET", "/admin/snapshots")["snapshots"]]
     browser.type("#name", "before the upgrade\ue007")
     browser.wait("done.innerText.startsWith('restore point ')")
     points = member.must_request("GET", "/admin/restore-points")["restore_points"]
@@ -94,7 +94,7 @@ def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
 
 
 def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Path) -> None:
-    """Typed as it is shown, also on a line of history that a restore has left."""
+    """Typed as it is shown, also on a timeline that a restore has superseded."""
     repo = tmp_path / "it's a repo"
     (repo / "wal").mkdir(parents=True)
     sections = {
@@ -128,7 +128,7 @@ def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Pat
 
 
 @pytest.fixture
-def stranger(cluster: Cluster) -> Iterator[str]:
+def other_origin(cluster: Cluster) -> Iterator[str]:
     """The URL of a page of another origin on this machine. It tries to pause the cluster's writes, and to set
     a node's state aside."""
     page = f"""<!doctype html>
@@ -151,12 +151,14 @@ def stranger(cluster: Cluster) -> Iterator[str]:
         server.shutdown()
 
 
-def test_a_page_of_another_origin_pauses_nothing(browser: Browser, cluster: Cluster, stranger: str) -> None:
+def test_a_page_of_another_origin_pauses_nothing(
+    browser: Browser, cluster: Cluster, other_origin: str
+) -> None:
     member = cluster.members[0]
-    browser.open(stranger)
+    browser.open(other_origin)
     browser.click("button")
     browser.wait("document.body.innerText.includes('forbidden')")
-    browser.open(stranger)
+    browser.open(other_origin)
     for path, body in (("/admin/writes/pause", "{}"), ("/admin/rejoin", f'{{"data_dir": "{member.data}"}}')):
         sent = "fetch(arguments[0], {method: 'POST', mode: 'no-cors', body: arguments[1]})"
         kind = browser.run(f"return {sent}.then(reply => reply.type)", member.admin_url + path, body)
@@ -166,7 +168,7 @@ def test_a_page_of_another_origin_pauses_nothing(browser: Browser, cluster: Clus
     assert not list(member.data.glob("aside/*"))
 
 
-def test_it_asks_for_the_token(browser: Browser, tmp_path: Path) -> None:
+def test_it_prompts_for_the_token(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "token").write_text(TOKEN)
     with Cluster(tmp_path, ("n1",), {"security": {"token_file": str(tmp_path / "token")}}) as guarded:
         [member] = guarded.members
@@ -198,7 +200,7 @@ def boxes(browser, selector):
     return browser.run(script, selector)
 
 
-def test_the_header_names_version_cluster_and_the_node_that_was_asked(browser, cluster):
+def test_the_header_names_version_cluster_and_serving_node(browser, cluster):
     follower = next(member for member in cluster.members if member is not cluster.leader())
     show(browser, follower.admin_url)
     [header] = texts(browser, "header")
@@ -342,7 +344,7 @@ def test_stored_text_stays_text(browser, cluster):
 
 def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
     tokens = tmp_path / "tokens"
-    made = {
+    by_role = {
         role: must([BIN / "neumann-admin", "token-create", role, role, "--tokens-file", tokens]).split()[1]
         for role in ("metrics", "read", "operate")
     }
@@ -350,17 +352,17 @@ def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
         [member] = guarded.members
         member.start("--bootstrap")
         guarded.wait_serving()
-        (tmp_path / "token").write_text(made["operate"])
+        (tmp_path / "token").write_text(by_role["operate"])
         member.must_admin("put", "salaries", "ann", "4711", "--token-file", tmp_path / "token")
         browser.open(f"{member.admin_url}/#data")
         browser.wait("!login.hidden")
-        browser.type("#token", made["metrics"] + "\ue007")
+        browser.type("#token", by_role["metrics"] + "\ue007")
         browser.wait("document.getElementById('tables-note').innerText")
         assert "salaries" not in browser.run("return document.body.textContent")
         browser.wait("!logout.hidden")
         browser.click("#logout")
         browser.wait("!login.hidden")
-        browser.type("#token", made["read"] + "\ue007")
+        browser.type("#token", by_role["read"] + "\ue007")
         browser.wait("rows.innerText.includes('4711')")
         browser.click("a[href='#overview']")
         browser.wait("snapshot.checkVisibility()")

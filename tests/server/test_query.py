@@ -19,37 +19,39 @@ CITIES = {"berlin": 3_426_354, "paris": 2_138_551, "ulm": 120_451}
 async def cities(web: Web) -> Web:
     """Three rows."""
     for key, population in CITIES.items():
-        assert (await web.ask("PUT", f"/kv/cities/{key}", {"population": population})).status == 200
+        assert (await web.request("PUT", f"/kv/cities/{key}", {"population": population})).status == 200
     return web
 
 
 async def test_rows_columns_and_the_index(cities: Web) -> None:
-    revision = (await cities.ask("PUT", "/kv/cities/ulm", {"population": 120_452})).body["revision"]
+    revision = (await cities.request("PUT", "/kv/cities/ulm", {"population": 120_452})).body["revision"]
     sql = "SELECT key, population, revision FROM cities ORDER BY key DESC LIMIT 1"
-    answer = await cities.ask("POST", "/query", {"sql": sql})
-    assert answer.status == 200
-    assert answer.body["columns"] == ["key", "population", "revision"]
-    assert answer.body["rows"] == [["ulm", 120_452, revision]]
-    assert answer.body["index"] >= revision
-    assert answer.headers["x-neumann-index"] == str(answer.body["index"])
-    counted = await cities.ask("POST", "/query", {"sql": "SELECT COUNT(*) FROM cities", "stale": True})
+    reply = await cities.request("POST", "/query", {"sql": sql})
+    assert reply.status == 200
+    assert reply.body["columns"] == ["key", "population", "revision"]
+    assert reply.body["rows"] == [["ulm", 120_452, revision]]
+    assert reply.body["index"] >= revision
+    assert reply.headers["x-neumann-index"] == str(reply.body["index"])
+    counted = await cities.request("POST", "/query", {"sql": "SELECT COUNT(*) FROM cities", "stale": True})
     assert counted.body["rows"] == [[3]]
-    assert (await cities.ask("POST", "/query", {"sql": "SELECT key FROM cities WHERE 0"})).body["rows"] == []
+    assert (await cities.request("POST", "/query", {"sql": "SELECT key FROM cities WHERE 0"})).body[
+        "rows"
+    ] == []
 
 
 async def test_parameters_and_cells_that_json_lacks(cities: Web) -> None:
     sent = {"sql": "SELECT ?, ?, ?", "params": [{"$bytes": "/w=="}, {"$float": "inf"}, 'a"京']}
-    assert (await cities.ask("POST", "/query", sent)).body["rows"] == [sent["params"]]
+    assert (await cities.request("POST", "/query", sent)).body["rows"] == [sent["params"]]
     named = {"sql": "SELECT key FROM cities WHERE population < :most", "params": {"most": 1_000_000}}
-    assert (await cities.ask("POST", "/query", named)).body["rows"] == [["ulm"]]
+    assert (await cities.request("POST", "/query", named)).body["rows"] == [["ulm"]]
 
 
 async def test_limits(cities: Web) -> None:
-    over = await cities.ask("POST", "/query", {"sql": "SELECT * FROM cities", "rows_max": 2})
+    over = await cities.request("POST", "/query", {"sql": "SELECT * FROM cities", "rows_max": 2})
     assert (over.status, over.body["code"]) == (413, "too_large")
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
     for path, timeout in (("/query?timeout_s=0.1", {}), ("/query", {"timeout_s": 0.1})):
-        late = await cities.ask("POST", path, {"sql": endless, **timeout})
+        late = await cities.request("POST", path, {"sql": endless, **timeout})
         assert (late.status, late.body["code"]) == (413, "too_large")
         assert "longer than 0.1 s" in late.body["error"]
 
@@ -74,11 +76,11 @@ REFUSED: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize(("body", "said"), REFUSED, ids=lambda value: str(value)[:60])
-async def test_refusals(cities: Web, body: Any, said: str) -> None:
-    answer = await cities.ask("POST", "/query", body)
-    assert answer.status == 400
-    assert said in json.dumps(answer.body)
+@pytest.mark.parametrize(("body", "expected"), REFUSED, ids=lambda value: str(value)[:60])
+async def test_refusals(cities: Web, body: Any, expected: str) -> None:
+    reply = await cities.request("POST", "/query", body)
+    assert reply.status == 400
+    assert expected in json.dumps(reply.body)
 
 
 async def test_an_abandoned_query_ends(cities: Web) -> None:
@@ -86,7 +88,7 @@ async def test_an_abandoned_query_ends(cities: Web) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.5):
-            await cities.ask("POST", "/query", {"sql": endless})
+            await cities.request("POST", "/query", {"sql": endless})
     listen = cities.node.config.node.listen
     server = await rpc.serve(cities.node, listen)
     try:
@@ -101,4 +103,4 @@ async def test_an_abandoned_query_ends(cities: Web) -> None:
 
 
 async def test_only_post(cities: Web) -> None:
-    assert (await cities.ask("GET", "/query?sql=SELECT+1")).status == 405
+    assert (await cities.request("GET", "/query?sql=SELECT+1")).status == 405

@@ -21,7 +21,7 @@ from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
 from tests.support.nodes import config_of, one_node, put, unhandled_errors
 
-ANSWER_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 
 
 class Wire:
@@ -49,12 +49,12 @@ class Wire:
         with contextlib.suppress(ConnectionError):
             await self._writer.wait_closed()
 
-    async def answer(self) -> Any:
+    async def response(self) -> Any:
         """The next message; None when the server has closed the connection."""
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             while True:
-                for found in self._unpacker:
-                    return found
+                for message in self._unpacker:
+                    return message
                 try:
                     data = await self._reader.read(1 << 16)
                 except ConnectionResetError:
@@ -63,21 +63,21 @@ class Wire:
                     return None
                 self._unpacker.feed(data)
 
-    async def ask(self, method: object, params: object) -> Any:
+    async def request(self, method: object, params: object) -> Any:
         """Send one request; returns (error, result)."""
         self.send((rpc.REQUEST, 7, method, params))
-        answer = await self.answer()
-        assert answer is not None and answer[:2] == (rpc.ANSWER, 7)
-        return answer[2:]
+        response = await self.response()
+        assert response is not None and response[:2] == (rpc.ANSWER, 7)
+        return response[2:]
 
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     """A single node. At the end the event loop must have nothing to complain about."""
     async with one_node(config_of(tmp_path)) as running:
-        with unhandled_errors() as told:
+        with unhandled_errors() as unhandled:
             yield running
-        assert not told
+        assert not unhandled
 
 
 Dial = Callable[[], Awaitable[Wire]]
@@ -98,28 +98,28 @@ async def dial(node: Node) -> AsyncIterator[Dial]:
         await wire.close()
 
 
-async def test_an_id_that_is_no_integer_is_refused(dial: Dial) -> None:
+async def test_a_non_integer_id_is_refused(dial: Dial) -> None:
     """Bug: an id that was nested too deeply for MessagePack raised an error while the node sent answers, in
-    the middle of applying. The answers to all other clients were lost."""
+    the middle of applying. The responses to all other clients were lost."""
     wire = await dial()
     nested = b"\x91" * 600 + b"\xc0"
     wire.send_bytes(b"\x94\x00" + nested + rpc.pack("write") + rpc.pack((put("a"),)))
-    answer = await wire.answer()
-    assert answer[2][0] == "bad_input" and "id" in answer[2][1]
-    assert await wire.answer() is None
-    assert (await (await dial()).ask("write", (put("b"),)))[0] is None
+    response = await wire.response()
+    assert response[2][0] == "bad_input" and "id" in response[2][1]
+    assert await wire.response() is None
+    assert (await (await dial()).request("write", (put("b"),)))[0] is None
 
 
 @pytest.mark.parametrize(
     "sent", [{}, 5, "raft", [], [9], [0, 1], [2, "raft", []], [1, 1, None, None], [0, 1, "get", {}]]
 )
 async def test_bad_bytes_end_the_connection_with_an_error(dial: Dial, sent: object) -> None:
-    """Bug: a map raised an unexpected error, and the client got no answer."""
+    """Bug: a map raised an unexpected error, and the client got no response."""
     wire = await dial()
     wire.send(sent)
-    answer = await wire.answer()
-    assert answer[2][0] == "bad_input"
-    assert await wire.answer() is None
+    response = await wire.response()
+    assert response[2][0] == "bad_input"
+    assert await wire.response() is None
 
 
 @pytest.mark.parametrize(
@@ -147,27 +147,27 @@ async def test_bad_bytes_end_the_connection_with_an_error(dial: Dial, sent: obje
         ("admin.nothing", ({},)),
     ],
 )
-async def test_every_request_is_answered(dial: Dial, method: object, params: object) -> None:
+async def test_every_request_gets_a_response(dial: Dial, method: object, params: object) -> None:
     """Bug: parameters of a wrong type ended the task that should have answered, and the client waited."""
     wire = await dial()
-    error, result = await wire.ask(method, params)
+    error, result = await wire.request(method, params)
     assert result is None or result.get("accepted") is False
     assert result is not None or error[0] in ("bad_input", "too_large", "format_too_new")
-    assert (await wire.ask("get", ("t", "a", False))) == (None, None)
+    assert (await wire.request("get", ("t", "a", False))) == (None, None)
 
 
 def _peer_messages(node: Node) -> list[bytes]:
     assert node.replica is not None
     own = node.replica.identity
     status = Status(1, "now", None, 1, 0, b"", -1, 7)  # type: ignore[arg-type]
-    wrong: list[Any] = [
+    invalid: list[Any] = [
         VoteRequest("x", None, 0, False, False),  # type: ignore[arg-type]
         VoteRequest(-5, 0, 0, False, True),
         Append(9, "x", 0, 0, 0, 0, 0),  # type: ignore[arg-type]
         TimeoutNow([]),  # type: ignore[arg-type]
         AppendReply(1, True, 1, 1, 1),
     ]
-    envelopes = [Envelope(own.cluster_id, own.timeline, "n2", b"s" * 16, one, status) for one in wrong]
+    envelopes = [Envelope(own.cluster_id, own.timeline, "n2", b"s" * 16, one, status) for one in invalid]
     good = message_format.encode(
         Envelope(own.cluster_id, own.timeline, "n2", b"s" * 16, VoteRequest(1, 0, 0, True, False))
     )
@@ -189,7 +189,7 @@ async def test_invalid_peer_messages_change_nothing(node: Node, dial: Dial) -> N
     for payload in _peer_messages(node):
         wire = await dial()
         wire.send((rpc.NOTIFICATION, "raft", (payload,)))
-        assert (await wire.ask("write", (put("a"),)))[0] is None
+        assert (await wire.request("write", (put("a"),)))[0] is None
     assert replica.leads and replica.raft.term == term and not node.failed.done()
 
 
@@ -203,8 +203,8 @@ async def test_a_message_that_does_not_end_is_refused_at_the_limit(dial: Dial) -
     for _ in range(count):
         wire.send_bytes(part)
         await wire.drain()
-    answer = await wire.answer()  # none, if the kernel saw its end first
-    assert answer is None or str(limits.RPC_MESSAGE_BYTES_MAX) in answer[2][1]
+    response = await wire.response()  # none, if the kernel saw its end first
+    assert response is None or str(limits.RPC_MESSAGE_BYTES_MAX) in response[2][1]
 
 
 async def test_requests_at_the_same_time_are_limited(dial: Dial) -> None:
@@ -212,10 +212,10 @@ async def test_requests_at_the_same_time_are_limited(dial: Dial) -> None:
     wire = await dial()
     count = 3000
     wire.send(*((rpc.REQUEST, i, "scan", ("t", "", "", "", 1, False, True)) for i in range(count)))
-    answers = [await wire.answer() for _ in range(count)]
-    assert sorted(answer[1] for answer in answers) == list(range(count))
-    assert {answer[2][0] for answer in answers if answer[2] is not None} == {"back_pressure"}
-    assert sum(answer[2] is None for answer in answers) >= 1000
+    responses = [await wire.response() for _ in range(count)]
+    assert sorted(response[1] for response in responses) == list(range(count))
+    assert {response[2][0] for response in responses if response[2] is not None} == {"back_pressure"}
+    assert sum(response[2] is None for response in responses) >= 1000
 
 
 async def test_clients_that_take_all_connections_do_not_lock_peers_out(tmp_path: Path) -> None:
@@ -228,46 +228,46 @@ async def test_clients_that_take_all_connections_do_not_lock_peers_out(tmp_path:
         wires = []
         for _ in range(2):
             wires.append(Wire(*await asyncio.open_connection(host, int(port))))
-            assert (await wires[-1].ask("get", ("t", "a", False)))[0] is None
+            assert (await wires[-1].request("get", ("t", "a", False)))[0] is None
         wires.append(Wire(*await asyncio.open_connection(host, int(port))))
-        error, _ = await wires[2].ask("get", ("t", "a", False))
+        error, _ = await wires[2].request("get", ("t", "a", False))
         assert error[0] == "back_pressure" and "connections_max" in error[1]
-        assert (await wires[2].ask("who", ()))[1]["node_id"] == "n1"
+        assert (await wires[2].request("who", ()))[1]["node_id"] == "n1"
         for method in ("announce", "leave", "table.read", "segment.read", "segment.find", "snapshot.read"):
-            error, _ = await wires[2].ask(method, ())
+            error, _ = await wires[2].request(method, ())
             assert error[0] == "bad_input", f"a peer may ask {method}, with other params"
         wires[2].send((rpc.NOTIFICATION, "raft", (b"",)))
-        assert (await wires[2].ask("write", (put("a"),)))[0] is None
+        assert (await wires[2].request("write", (put("a"),)))[0] is None
         for wire in wires:
             await wire.close()
 
 
 async def test_a_connection_that_comes_to_a_closed_server_is_closed_too(node: Node) -> None:
-    """Bug: a connection that was accepted while the server closed stayed open, and got no answers."""
+    """Bug: a connection that was accepted while the server closed stayed open, and got no responses."""
     loop, server = asyncio.get_running_loop(), rpc_server.RpcServer(node)
     await server.close()
     accepted, dialled = socket.socketpair()
     with dialled:
         dialled.setblocking(False)
         await loop.connect_accepted_socket(lambda: rpc_server._Connection(server), accepted)
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             assert await loop.sock_recv(dialled, 1) == b""
 
 
 async def test_a_command_in_a_session_is_done_once(dial: Dial) -> None:
     """Session and serial are in the command, or parameters of their own."""
     wire = await dial()
-    error, (session, outcome) = await wire.ask("write", [command.encode_open()])
+    error, (session, outcome) = await wire.request("write", [command.encode_open()])
     assert error is None and outcome == Outcome.APPLIED
     raw = put("k", 1)
-    first = await wire.ask("write", [raw, session, 1])
+    first = await wire.request("write", [raw, session, 1])
     assert first == (None, (session + 1, Outcome.APPLIED))
-    await wire.ask("write", [put("k", 2)])
+    await wire.request("write", [put("k", 2)])
     for params in ([raw, session, 1], [command.with_session(raw, session, 1)]):
-        assert await wire.ask("write", params) == first
-    _, row = await wire.ask("get", ["t", "k", False])
+        assert await wire.request("write", params) == first
+    _, row = await wire.request("get", ["t", "k", False])
     assert row[1] == session + 2
-    _, (_, outcome) = await wire.ask("write", [raw, 10**9, 1])
+    _, (_, outcome) = await wire.request("write", [raw, 10**9, 1])
     assert outcome == Outcome.SESSION_EXPIRED
 
 
@@ -277,22 +277,23 @@ NO_SESSIONS = [(1, 0), (0, 1), (-1, 1), ("1", 1), (True, 1), (1, 1.0), (1, 1, 1)
 @pytest.mark.parametrize("params", NO_SESSIONS, ids=repr)
 async def test_an_invalid_session_changes_nothing(dial: Dial, params: Any) -> None:
     wire = await dial()
-    error, _ = await wire.ask("write", [put("k", 1), *params])
+    error, _ = await wire.request("write", [put("k", 1), *params])
     assert error[0] == "bad_input"
-    assert (await wire.ask("get", ["t", "k", False])) == (None, None)
+    assert (await wire.request("get", ["t", "k", False])) == (None, None)
 
 
 @pytest.mark.parametrize("many", [1, 1000], ids=["gathered", "each by itself"])
 async def test_single_writes_of_many_connections(
     node: Node, dial: Dial, monkeypatch: pytest.MonkeyPatch, many: int
 ) -> None:
-    """The answers are the same either way. A bad write, or a client that leaves, does not harm the others."""
+    """The responses are the same either way. A bad write, or a client that leaves, does not harm the
+    others."""
     monkeypatch.setattr(rpc_server, "_MANY_CONNECTIONS", many)
     again = msgpack.packb((command.PUT, "t", "there", (command.ABSENT,), 0, 0, b"\x01"))
     raws = [put("0"), put("1"), b"\xc1", again, put("4"), put("5", "x" * 5000), put("6")]
     wires = [await dial() for _ in raws]
     for wire in wires:
-        await wire.ask("write", (put("there"),))
+        await wire.request("write", (put("there"),))
     runs, submit = [], node.submit_writes
 
     def counting(*run: Any) -> None:
@@ -304,10 +305,10 @@ async def test_single_writes_of_many_connections(
         wire.send((rpc.REQUEST, 100 + number, "write", (raw,)))
     await wires[0].close()
     for number in (1, 4, 5, 6):
-        answer, row = await wires[number].answer(), await node.get("t", str(number))
-        assert row is not None and answer == (rpc.ANSWER, 100 + number, None, (row[1], Outcome.APPLIED))
-    assert (await wires[2].answer())[2][0] == "bad_input"
-    assert (await wires[3].answer())[3][1] == Outcome.CONDITION_FAILED
+        response, row = await wires[number].response(), await node.get("t", str(number))
+        assert row is not None and response == (rpc.ANSWER, 100 + number, None, (row[1], Outcome.APPLIED))
+    assert (await wires[2].response())[2][0] == "bad_input"
+    assert (await wires[3].response())[3][1] == Outcome.CONDITION_FAILED
     assert (len(runs) < len(raws)) == (many == 1)
 
 
@@ -317,7 +318,7 @@ async def test_no_write_overtakes_a_gathered_one(
     """With TLS, one turn of the event loop can bring a connection several pieces."""
     monkeypatch.setattr(rpc_server, "_MANY_CONNECTIONS", 1)
     wire = await dial()
-    await wire.ask("write", (put("k"),))
+    await wire.request("write", (put("k"),))
     requests = [(rpc.REQUEST, number, "write", (put("k"),)) for number in range(3)]
     received, cut = rpc_server._Connection.data_received, len(rpc.pack(requests[0]))
 
@@ -327,5 +328,5 @@ async def test_no_write_overtakes_a_gathered_one(
 
     monkeypatch.setattr(rpc_server._Connection, "data_received", in_two_pieces)
     wire.send(*requests)
-    first, second, third = sorted([await wire.answer() for _ in requests])
+    first, second, third = sorted([await wire.response() for _ in requests])
     assert first[3] < second[3] < third[3]

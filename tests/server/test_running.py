@@ -13,9 +13,7 @@ from neumann.server.running import watch_callbacks
 from tests.support.nodes import config_of, one_node, put, until
 
 
-async def test_an_error_that_nobody_handled_ends_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_unhandled_error_ends_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: the event loop only logged the error, and the node went on with a state that might be wrong."""
     async with one_node(config_of(tmp_path)) as node:
         watch_callbacks(node)

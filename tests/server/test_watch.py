@@ -27,11 +27,11 @@ from tests.support.programs import require
 
 async def take(changes, count: int) -> list[neumann.Change]:
     """The next changes, within a time limit."""
-    found = []
+    received = []
     async with asyncio.timeout(20):
-        while len(found) < count:
-            found.append(await anext(changes))
-    return found
+        while len(received) < count:
+            received.append(await anext(changes))
+    return received
 
 
 def plain(changes: list[neumann.Change]) -> list[tuple[str, object]]:
@@ -49,11 +49,13 @@ async def test_each_change_once_and_in_order(tmp_path: Path) -> None:
             [Put("t", "a", 1), Put("u", "b", 2), Delete("t", "k"), Check("t", "z", if_absent=True)]
         )
         async with aclosing(db.watch("t", since=start)) as changes:
-            found = await take(changes, 52)
-            assert plain(found) == [*(("k", number) for number in range(50)), ("a", 1), ("k", None)]
-            assert [change.is_delete for change in found[-2:]] == [False, True]
-            assert found[-1].revision == found[-2].revision == found[-1].since == found[-2].since + 1
-            assert [one.revision for one in found] == sorted(one.revision for one in found)
+            received = await take(changes, 52)
+            assert plain(received) == [*(("k", number) for number in range(50)), ("a", 1), ("k", None)]
+            assert [change.is_delete for change in received[-2:]] == [False, True]
+            assert (
+                received[-1].revision == received[-2].revision == received[-1].since == received[-2].since + 1
+            )
+            assert [one.revision for one in received] == sorted(one.revision for one in received)
             later = asyncio.create_task(take(changes, 1))
             await db.put("t", "later", None)
             assert plain(await later) == [("later", None)]
@@ -61,7 +63,7 @@ async def test_each_change_once_and_in_order(tmp_path: Path) -> None:
             assert plain(await take(changes, 1)) == [("a", 1)]
 
 
-async def test_it_goes_on_after_a_restart_of_the_store(tmp_path: Path) -> None:
+async def test_it_resumes_after_a_restart_of_the_store(tmp_path: Path) -> None:
     async with neumann.open(str(tmp_path)) as db:
         first = await db.put("t", "a", 1)
         await db.put("t", "b", 2)
@@ -71,7 +73,7 @@ async def test_it_goes_on_after_a_restart_of_the_store(tmp_path: Path) -> None:
             await anext(db.watch("t", since=first + 10**6))
 
 
-async def test_what_is_no_longer_kept_is_listed_anew(tmp_path: Path) -> None:
+async def test_what_is_no_longer_kept_is_listed_again(tmp_path: Path) -> None:
     async with neumann.open(str(tmp_path), watch_bytes_max="64 KiB") as db:
         first = await db.put("t", "gone", 0)
         await db.put("t", "kept", 0)
@@ -84,9 +86,9 @@ async def test_what_is_no_longer_kept_is_listed_anew(tmp_path: Path) -> None:
             await db.put("t", "new", 1)
             with pytest.raises(Compacted):
                 await anext(db.watch("t", since=first))
-            found = await take(rows, 2)
-            assert plain(found) == [("new", 1), ("gone", None)]
-            assert found[1].is_delete
+            received = await take(rows, 2)
+            assert plain(received) == [("new", 1), ("gone", None)]
+            assert received[1].is_delete
 
 
 async def test_a_row_twice_in_a_batch_is_one_change(tmp_path: Path) -> None:
@@ -99,7 +101,7 @@ async def test_a_row_twice_in_a_batch_is_one_change(tmp_path: Path) -> None:
 
 
 async def test_a_quiet_table_is_watched_while_others_are_busy(tmp_path: Path) -> None:
-    """Bug: who waited for a change of a quiet table lost its place when the log that it waited in was
+    """Bug: who waited for a change of a quiet table lost its position when the log that it waited in was
     forgotten, though nothing in it had concerned it."""
     async with neumann.open(str(tmp_path), watch_bytes_max="64 KiB") as db:
         watching = db.node.watching
@@ -116,7 +118,7 @@ async def test_a_quiet_table_is_watched_while_others_are_busy(tmp_path: Path) ->
         assert [change.key for change in changes] == ["k"]
 
 
-async def test_a_stranger_to_the_rows_begins_anew_if_it_stops_early(tmp_path: Path) -> None:
+async def test_a_new_watcher_starts_over_if_it_stops_early(tmp_path: Path) -> None:
     async with neumann.open(str(tmp_path)) as db:
         await db.batch([Put("t", key, 0) for key in "abc"])
         async with aclosing(db.watch("t", with_rows=True)) as changes:
@@ -136,7 +138,7 @@ async def test_who_reads_nothing_is_cut_off(node_config: Config, monkeypatch: py
             silent.setblocking(False)
             begin = await asyncio.get_running_loop().sock_recv(silent, 15)
             assert begin == b"HTTP/1.1 200 OK"
-            assert (await web.ask("GET", "/kv/u?watch=true")).status == 429
+            assert (await web.request("GET", "/kv/u?watch=true")).status == 429
             [connection] = [
                 one
                 for one in web.server.connections.living()
@@ -145,16 +147,16 @@ async def test_who_reads_nothing_is_cut_off(node_config: Config, monkeypatch: py
             transport, most = connection.transport, 0
             async with asyncio.timeout(30):
                 while connection.transport is not None:
-                    await web.ask("PUT", "/kv/t/k", "x" * 900_000)
+                    await web.request("PUT", "/kv/t/k", "x" * 900_000)
                     most = max(most, transport.get_write_buffer_size())
             assert 0 < most < 4 * 1024 * 1024 and transport.get_write_buffer_size() == 0
         async with web.session.get(f"{web.url}/kv/t?watch=true") as response:
-            assert response.status == 200  # its place is free again
+            assert response.status == 200  # its slot is free again
 
 
 async def test_events_over_http(web: Web) -> None:
-    first = (await web.ask("PUT", "/kv/t/a", 1)).body["revision"]
-    await web.ask("PUT", "/kv/t/b", {"x": "ä\n"})
+    first = (await web.request("PUT", "/kv/t/a", 1)).body["revision"]
+    await web.request("PUT", "/kv/t/b", {"x": "ä\n"})
     url = f"{web.url}/kv/t?watch=true"
     async with web.session.get(f"{url}&since={first}") as response, asyncio.timeout(20):
         assert response.content_type == "text/event-stream"
@@ -162,12 +164,12 @@ async def test_events_over_http(web: Web) -> None:
         event = (await response.content.readuntil(b"\n\n")).decode().splitlines()
         assert event[1] == "event: put"
         assert json.loads(event[2].removeprefix("data: "))["value"] == {"x": "ä\n"}
-        await web.ask("DELETE", "/kv/t/b")
+        await web.request("DELETE", "/kv/t/b")
         event = (await response.content.readuntil(b"\n\n")).decode().splitlines()
         assert event[1] == "event: delete"
     async with web.session.get(url, headers={"Last-Event-ID": event[0].removeprefix("id: ")}) as response:
         assert (await response.content.readuntil(b"\n\n")).decode() == f"{event[0]}\n\n"
-    assert (await web.ask("GET", "/kv/t?watch=true&since=999999999")).status == 400
+    assert (await web.request("GET", "/kv/t?watch=true&since=999999999")).status == 400
 
 
 def test_without_asyncio(tmp_path: Path) -> None:
@@ -187,7 +189,7 @@ async def test_large_values_fill_what_is_kept_and_do_not_empty_it(tmp_path):
             assert [change.revision for change in changes] == revisions[-10:]
 
 
-async def test_watchers_take_turns_only_if_they_ask_often(tmp_path, monkeypatch):
+async def test_watchers_take_turns_only_if_they_poll_often(tmp_path, monkeypatch):
     """Bugs: the last of 100 watchers heard of a single change half a second late. And a watcher that always
     found a change never waited for its turn."""
     async with neumann.open(str(tmp_path)) as db, asyncio.timeout(20):
@@ -205,7 +207,7 @@ async def test_the_id_of_a_quiet_stream_moves_on(web, monkeypatch):
     """Bug: a browser came back with the id of the last change, long ago, and got 410."""
     monkeypatch.setattr("neumann.server.events._ALIVE_S", 0.05)
     async with web.session.get(f"{web.url}/kv/quiet?watch=true") as response, asyncio.timeout(10):
-        revision = (await web.ask("PUT", "/kv/busy/k", 1)).body["revision"]
+        revision = (await web.request("PUT", "/kv/busy/k", 1)).body["revision"]
         assert b"event:" not in await response.content.readuntil(f"id: {revision}\n\n".encode())
 
 
@@ -296,9 +298,9 @@ async def test_head_of_a_watch_has_no_body(web):
 
 @pytest.mark.parametrize("form", ['W/"{}"', '"{}-gzip"', "{}"])
 async def test_an_etag_that_a_proxy_has_changed_is_a_condition(web, form):
-    headers = {"If-Match": form.format((await web.ask("PUT", "/kv/t/k", 1)).body["revision"])}
-    assert (await web.ask("PUT", "/kv/t/k", 2, headers=headers)).status == 200
-    assert (await web.ask("PUT", "/kv/t/k", 3, headers=headers)).status == 412
+    headers = {"If-Match": form.format((await web.request("PUT", "/kv/t/k", 1)).body["revision"])}
+    assert (await web.request("PUT", "/kv/t/k", 2, headers=headers)).status == 200
+    assert (await web.request("PUT", "/kv/t/k", 3, headers=headers)).status == 412
 
 
 @pytest.fixture
@@ -326,8 +328,8 @@ async def behind_nginx(web, tmp_path):
 async def test_events_and_conditions_pass_through_nginx(behind_nginx):
     proxy = behind_nginx
     async with asyncio.timeout(10), proxy.session.get(f"{proxy.url}/kv/t?watch=true") as response:
-        await proxy.ask("PUT", "/kv/t/k", "x" * 100)
+        await proxy.request("PUT", "/kv/t/k", "x" * 100)
         await response.content.readuntil(b"event: put")
-    etag = (await proxy.ask("GET", "/kv/t/k")).headers["etag"]
+    etag = (await proxy.request("GET", "/kv/t/k")).headers["etag"]
     assert etag.startswith("W/")
-    assert (await proxy.ask("PUT", "/kv/t/k", 2, headers={"If-Match": etag})).status == 200
+    assert (await proxy.request("PUT", "/kv/t/k", 2, headers={"If-Match": etag})).status == 200

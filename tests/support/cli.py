@@ -151,8 +151,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def ask(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
-    """`ask("get", "t", "k")` runs a command at the running server."""
+def online(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
+    """`online("get", "t", "k")` runs a command at the running server."""
     return lambda *words, stdin=b"": run_admin(words, {"NEUMANN_ADMIN": server.url}, monkeypatch, stdin)
 
 
