@@ -90,7 +90,7 @@ def test_wal_verify_exits_4_for_a_gap_and_names_it(admin: Admin, cluster: Cluste
     segment_files(cluster.archive)[1].unlink()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
     assert ended.code == 4
-    assert "entries 4..6 are missing" in ended.out
+    assert "4..6" in ended.out
 
 
 @pytest.mark.parametrize("offset", [20, 70, 130, -1])

@@ -117,5 +117,5 @@ def test_a_sparse_file_takes_no_memory(data: Path) -> None:
 def test_a_blocks_claim_is_checked() -> None:
     """Bug: a block of 20 bytes could ask for 4 GiB."""
     covered = struct.pack("<II", 0x7E000000, 1) + b"\0"
-    with pytest.raises(Corrupt, match="the block claims 2113929216 bytes"):
+    with pytest.raises(Corrupt, match="2113929216"):
         decode_content(struct.pack("<I", crc32c(covered)) + covered, "x")

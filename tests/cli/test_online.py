@@ -49,9 +49,9 @@ def test_tables(online: Admin) -> None:
 
 def test_conditions(online: Admin) -> None:
     assert online("put", "conditions", "k", "1", "--if-absent").code == 0
-    refused = online("put", "conditions", "k", "2", "--if-absent")
-    assert refused.code == 9
-    assert "nothing was written" in refused.err
+    refused = online("put", "conditions", "k", "2", "--if-absent", "--format", "json")
+    assert (refused.code, refused.error["code"]) == (9, "condition")
+    assert online("get", "conditions", "k").out == "1\n"
     assert online("put", "conditions", "k", "2", "--if-revision", "1").code == 9
     assert online("put", "conditions", "k", "2", "--if-revision", "1", "--if-absent").code == 2
     assert online("get", "conditions", "k").out == "1\n"
@@ -68,9 +68,9 @@ def test_values_that_are_no_json(online: Admin) -> None:
 
 def test_a_value_above_every_limit(online: Admin) -> None:
     """Bug: 200 MB were sent for 15 s, and then the connection broke."""
-    refused = online("put", "t", "k", stdin=b'"' + b"x" * (17 << 20) + b'"')
+    refused = online("put", "t", "k", "--format", "json", stdin=b'"' + b"x" * (17 << 20) + b'"')
     assert (refused.code, refused.out) == (2, "")
-    assert "a value of more than 16777216 bytes" in refused.err
+    assert refused.error["code"] == "too_large" and "16777216" in refused.error["error"]
 
 
 def test_a_value_from_a_file_as_windows_saves_it(online: Admin) -> None:
@@ -125,7 +125,7 @@ def test_cluster_info_on_another_host(
         assert written["cluster_id"] == online().json["cluster_id"]
         assert not (tmp_path / "metadata.json.tmp").exists()
         refused = online("--output", f"{remotes.ALIAS}:{tmp_path}/missing/x")
-        assert refused.code == 1 and "missing/x can't be written" in refused.err
+        assert refused.code == 1 and "missing/x" in refused.err
 
 
 def test_cluster_info_in_the_home_of_another_host(

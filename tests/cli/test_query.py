@@ -107,6 +107,6 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
 
 def test_time_is_bounded_on_files_too(admin: Admin, cities: Server) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
-    ended = admin("query", endless, "--data-dir", cities.data_dir, "--timeout", "0.1")
-    assert ended.code == 2
-    assert "longer than 0.1 s" in ended.err
+    ended = admin("query", endless, "--data-dir", cities.data_dir, "--timeout", "0.1", "--format", "json")
+    assert (ended.code, ended.error["code"]) == (2, "too_large")
+    assert "0.1 s" in ended.error["error"]

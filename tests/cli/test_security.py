@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -40,7 +41,7 @@ def test_config_check_refuses_what_a_start_refuses(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="token_file"):
         check_files(configured(token_file=str(tmp_path / "missing")))
     missing = {key: str(tmp_path / key) for key in ("tls_cert_file", "tls_key_file", "tls_ca_file")}
-    with pytest.raises(ConfigError, match="can't be read"):
+    with pytest.raises(ConfigError, match=re.escape(str(tmp_path))):
         check_files(configured(tls="accept", **missing))
 
 

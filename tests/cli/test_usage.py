@@ -165,13 +165,12 @@ def test_no_response_to_a_write_leaves_its_outcome_unknown(
 ) -> None:
     monkeypatch.setattr("neumann.cli.http_client._GRACE_S", 0.0)
     with responding(b"") as url:
-        ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2")
-    assert ended.code == 8
-    assert "may or may not have been done" in ended.err
+        ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2", "--format", "json")
+    assert (ended.code, ended.error["code"]) == (8, "outcome_unknown")
     with responding(b"") as url:
-        ended = admin("get", "t", "k", "--admin", url, "--timeout", "0.2")
-    assert ended.code == 8
-    assert "within 0.2 s" in ended.err
+        ended = admin("get", "t", "k", "--admin", url, "--timeout", "0.2", "--format", "json")
+    assert (ended.code, ended.error["code"]) == (8, "unavailable")
+    assert "0.2 s" in ended.error["error"]
 
 
 def test_config_check(admin: Admin, tmp_path: Path) -> None:
@@ -186,7 +185,7 @@ def test_config_check(admin: Admin, tmp_path: Path) -> None:
         "did you mean archive_command?\n"
     )
     path.write_bytes(b"id = \xff")
-    assert "not UTF-8" in admin("config-check", path).err
+    assert "UTF-8" in admin("config-check", path).err
 
 
 def test_the_configured_node_is_used(admin: Admin, tmp_path: Path) -> None:

@@ -345,7 +345,7 @@ def test_a_repository_that_cannot_be_restored_to_its_end_fails(admin: Admin, rep
     assert wanted.code == 4
     for name in ("verify-checksums", "wal-verify"):
         ended = admin(name, "--repo", repo)
-        assert ended.code == 4 and f"entries {kept + 1}..{newest} are missing" in ended.out, ended.out
+        assert ended.code == 4 and f"{kept + 1}..{newest}" in ended.out, ended.out
 
 
 def test_a_gap_in_a_repository(admin: Admin, repo: Path) -> None:

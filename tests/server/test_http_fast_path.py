@@ -1,4 +1,4 @@
-"""Both ways of a request give the same bytes: aiohttp's is the oracle of the quick one."""
+"""Both paths of a request give the same bytes: aiohttp's is the oracle of the fast one."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def served_by(web: Web, writer: asyncio.StreamWriter) -> Any:
 
 
 async def exchange(web: Web, *pieces: bytes) -> tuple[bytes, bool]:
-    """What comes back until the end of the connection, and whether the quick way still had it after the first
+    """What comes back until the end of the connection, and whether the fast path still had it after the first
     answer."""
     reader, writer = await connect(web)
     responses = b""

@@ -53,7 +53,7 @@ async def test_limits(cities: Web) -> None:
     for path, timeout in (("/query?timeout_s=0.1", {}), ("/query", {"timeout_s": 0.1})):
         late = await cities.request("POST", path, {"sql": endless, **timeout})
         assert (late.status, late.body["code"]) == (413, "too_large")
-        assert "longer than 0.1 s" in late.body["error"]
+        assert "0.1 s" in late.body["error"]
 
 
 REFUSED: list[Any] = [

@@ -38,6 +38,11 @@ class Ended(NamedTuple):
         assert self.out, self.err
         return json.loads(self.out)
 
+    @property
+    def error(self) -> Any:
+        """The error that it printed with --format json."""
+        return json.loads(self.err.splitlines()[-1])
+
 
 class Server:
     """A node on loopback, alone, with short timeouts and an archive."""
