@@ -121,4 +121,5 @@ def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:
                 f"cannot restore to {target.text}: timestamps of entries {first}..{last} are unreliable "
                 f"(clock skew of up to {stretch.error_s:.0f} s)",
                 remedy=f"choose by index: {'; or '.join(map(str, stretch.around(target.time_ns)))}",
+                detail={"reason": "clock_skew"},
             )

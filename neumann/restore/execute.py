@@ -172,7 +172,9 @@ def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
     """RefusedByState if `--to` names a directory that holds anything else. `allowed` are the names that may
     be there, such as the debris of a killed restore."""
     if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
-        raise RefusedByState(f"--to {paths.root} is not empty", remedy="name a new directory")
+        raise RefusedByState(
+            f"--to {paths.root} is not empty", remedy="name a new directory", detail={"reason": "not_empty"}
+        )
 
 
 def _refuse_foreign(disk: Disk, paths: Paths) -> None:
@@ -277,6 +279,7 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
         raise RefusedByState(
             f"the log in {paths.root} ends at {now}, and ended at {index} when this was advised",
             remedy="start the node, and check its current status",
+            detail={"log_end": now, "expected": index},
         )
 
 

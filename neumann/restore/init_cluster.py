@@ -141,6 +141,7 @@ def _refuse_unknown(disk: Disk, paths: Paths) -> None:
         raise RefusedByState(
             f"there is a backup at {nested}: it was unpacked below the data directory",
             remedy=f"move {nested}/* to {paths.root}/, and what else is there away: {', '.join(unknown)}",
+            detail={"reason": "nested_backup"},
         )
     raise RefusedByState(
         f"{paths.root} contains unknown files: {', '.join(unknown)}", remedy="move it elsewhere first"
@@ -196,11 +197,13 @@ async def _refuse_another_cluster(env: Env, request: InitRequest) -> None:
         raise RefusedByState(
             f"{', '.join(voting)} votes in a cluster without quorum; an empty one would replace it",
             remedy="start this node as it is: it joins once there is a leader; /health shows what to do",
+            detail={"voting": voting},
         )
     if holding:
         raise RefusedByState(
             f"{', '.join(holding)} has data, which an empty cluster would replace",
             remedy="bootstrap the cluster there, and start this node as it is; or move those data away first",
+            detail={"holding_data": holding},
         )
 
 

@@ -214,6 +214,7 @@ def _check_one_cluster(catalog: Catalog) -> None:
         raise WrongHistory(
             f"the source holds files of {len(clusters)} clusters: {every}",
             remedy=f"name a directory that holds one cluster's files only, or which one is meant: {choices}",
+            detail={"clusters": [cluster.hex() for cluster in clusters]},
         )
 
 
@@ -332,6 +333,7 @@ def _named(catalog: Catalog, stretches: list[Stretch], name: str) -> Position:
         raise BadInput(
             f"there is more than one restore point {name!r}: at {indexes}",
             remedy="name one by --until-index",
+            detail={"indexes": [index for _, index in positions]},
         )
     return positions[0]
 
@@ -593,6 +595,7 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
         f"{segment.path} does not continue the log that ends at index {cursor.index}, term {cursor.term}: "
         "they are of different histories",
         remedy="remove the files of other clusters and timelines from the source",
+        detail={"reason": "discontinuity"},
     )
 
 

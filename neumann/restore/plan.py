@@ -249,6 +249,7 @@ def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
             f"the clock of this machine shows {time_text(now_ns)}, and the archive has log of "
             f"{time_text(newest_ns)}",
             remedy="set the clock, then run it again",
+            detail={"reason": "slow_clock"},
         )
 
 

@@ -86,8 +86,9 @@ def test_a_machine_whose_clock_is_behind_the_archive_restores_nothing(tmp_path: 
     cluster.say(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     cluster.copy_archive()
     wanted = request(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
-    with pytest.raises(RefusedByState, match="the clock of this machine shows"):
+    with pytest.raises(RefusedByState) as refused:
         plan_restore(make_env(DISK, clock_ns - 3 * SECOND), wanted)
+    assert refused.value.detail["reason"] == "slow_clock"
     assert plan_restore(make_env(DISK, clock_ns), wanted).path.cut.index == end.last
 
 
@@ -104,8 +105,9 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     child.say(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     child.copy_archive()
     again = request(parse_target(until_index=index), cluster, timeline=own(cluster))
-    with pytest.raises(RefusedByState, match="the clock of this machine shows"):
+    with pytest.raises(RefusedByState) as refused:
         plan_restore(make_env(DISK, clock_ns - HOUR // 2), again)
+    assert refused.value.detail["reason"] == "slow_clock"
     assert plan_restore(make_env(DISK, clock_ns + HOUR), again).path.cut.index == index
 
 
@@ -120,8 +122,9 @@ def test_a_time_at_which_the_clock_was_wrong_is_refused_unless_it_was_printed(tm
     made.say(Marker(seal=True, clock_ns=made.wall_ns, clocks=1))
     made.copy_archive()
     index = made.frames[-1].last
-    with pytest.raises(BeyondArchive, match=r"timestamps of entries .* are unreliable") as refused:
+    with pytest.raises(BeyondArchive) as refused:
         plan(made, made.wall_ns)
+    assert refused.value.detail["reason"] == "clock_skew"
     assert f"--until-index {index}, when the clocks showed" in refused.value.remedy
     assert plan(made, late.time_ns).path.cut.index == late.last
     assert plan(made, late.time_ns, exclusive=True).path.cut.index == late.first - 1

@@ -38,8 +38,9 @@ def test_an_archive_with_files_of_a_clone_is_used_by_who_says_whose_are_meant(tm
     copy.seal()
     ours, theirs = own(cluster), own(copy)
     Path(cluster.archive, min(copy.archived)).write_bytes(b"")
-    with pytest.raises(WrongHistory, match="files of 2 clusters") as refused:
+    with pytest.raises(WrongHistory) as refused:
         plan_restore(make_env(DISK), request(LATEST, cluster, f"{tmp_path}/x"))
+    assert len(refused.value.detail["clusters"]) == 2
     assert f"--timeline {ours}" in refused.value.remedy and f"--timeline {theirs}" in refused.value.remedy
     wanted = request(LATEST, cluster, f"{tmp_path}/y", timeline=ours)
     notes = plan_restore(make_env(DISK), wanted).notes

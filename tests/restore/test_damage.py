@@ -67,10 +67,12 @@ def at(time_ns: int) -> Target:
     return Target(TargetKind.TIME, "then", time_ns)
 
 
-def refusal(cluster: Cluster, kind: type[NeumannError], code: int, target: Target | None = None) -> str:
+def refusal(
+    cluster: Cluster, kind: type[NeumannError], code: int, target: Target | None = None, **detail
+) -> str:
     with pytest.raises(kind) as refused:
         plan(cluster, target)
-    assert refused.value.exit_code == code
+    assert refused.value.exit_code == code and detail.items() <= refused.value.detail.items()
     return str(refused.value)
 
 
@@ -162,8 +164,9 @@ def test_files_of_two_clusters(cluster: Cluster, tmp_path: Path) -> None:
     other.seal()
     for path in Path(other.archive).iterdir():
         shutil.copy(path, cluster.archive)
-    text = refusal(cluster, WrongHistory, 6)
-    assert cluster.manifest.history.cluster_id.hex() in text and "2 clusters" in text
+    clusters = sorted(one.manifest.history.cluster_id.hex() for one in (cluster, other))
+    text = refusal(cluster, WrongHistory, 6, clusters=clusters)
+    assert all(cluster_id in text for cluster_id in clusters)
 
 
 def test_a_snapshot_of_another_cluster(cluster: Cluster, tmp_path: Path) -> None:
@@ -188,15 +191,14 @@ def test_a_segment_of_a_sibling_under_the_right_name(cluster: Cluster, tmp_path:
         twin.put(f"b{number}", number)
         twin.seal()
     shutil.copy(segment_files(twin.archive)[1], cluster.archive)
-    text = refusal(cluster, WrongHistory, 6)
-    assert "does not continue" in text
+    refusal(cluster, WrongHistory, 6, reason="discontinuity")
 
 
 def test_without_the_history_file_nothing_is_guessed(cluster: Cluster) -> None:
     history = Path(cluster.archive, names.history_name(cluster.manifest.history.timeline))
     data = history.read_bytes()
     history.unlink()
-    assert "history file is missing" in refusal(cluster, ArchiveGap, 4)
+    refusal(cluster, ArchiveGap, 4, file_kind="history")
     history.write_bytes(data[:-1])
     assert history.name in refusal(cluster, Corrupt, 5)
     history.write_bytes(b"")

@@ -102,8 +102,9 @@ def test_what_is_not_ours_and_a_nested_backup_are_named(cluster: Cluster, tmp_pa
     root = tmp_path / "new"
     backup(cluster, root / "var/lib/neumann", "store", "raft/snapshots")
     (root / "etc/neumann").mkdir(parents=True)
-    with pytest.raises(RefusedByState, match="unpacked below") as refused:
+    with pytest.raises(RefusedByState) as refused:
         begin(str(root))
+    assert refused.value.detail["reason"] == "nested_backup"
     assert f"{root}/var/lib/neumann" in str(refused.value)
     shutil.rmtree(root / "var")
     with pytest.raises(RefusedByState, match="unknown files: etc"):
@@ -202,8 +203,9 @@ def test_no_empty_cluster_begins_beside_a_member_that_nobody_leads(cluster: Clus
     waiting = {"cluster_id": b"", "serves": False, "vote": False, "data": None}
     env = make_env(DISK, peers=Peers({"h1:7878": stuck, "h2:7878": waiting}))
     empty = str(tmp_path / "empty")
-    with pytest.raises(RefusedByState, match="n1 votes in") as refused:
+    with pytest.raises(RefusedByState) as refused:
         begin(empty, env, peers={"n1": "h1:7878", "n2": "h2:7878"})
+    assert refused.value.detail == {"voting": ["n1"]}
     assert "/health" in str(refused.value.remedy)
     assert not DISK.exists(Paths(empty).vote)
     assert begin(empty, env, peers={"n2": "h2:7878"}).outcome is InitOutcome.CREATED
@@ -214,8 +216,9 @@ def test_no_empty_cluster_begins_beside_a_peer_with_data(cluster: Cluster, tmp_p
     holding = {"cluster_id": b"", "serves": False, "vote": False, "data": ["1-0000000000000001", 9, b"", 1]}
     env = make_env(DISK, peers=Peers({"h1:7878": holding}))
     empty = str(tmp_path / "empty")
-    with pytest.raises(RefusedByState, match="n1 has data"):
+    with pytest.raises(RefusedByState) as refused:
         begin(empty, env, peers={"n1": "h1:7878"})
+    assert refused.value.detail == {"holding_data": ["n1"]}
     assert not DISK.exists(Paths(empty).vote)
     root = backup(cluster, tmp_path / "new", "store")
     assert begin(root, env, peers={"n1": "h1:7878"}).outcome is InitOutcome.ADOPTED
@@ -320,10 +323,12 @@ def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> No
 def test_advice_that_is_typed_too_late_is_refused(cluster: Cluster) -> None:
     end = cluster.log.last.index
     set_mark(cluster, end)
-    with pytest.raises(RefusedByState, match=f"ends at {end}, and ended at {end - 1} when"):
+    with pytest.raises(RefusedByState) as refused:
         begin(cluster.root, new_timeline=True, if_log_end=end - 1)
-    with pytest.raises(RefusedByState, match="ended at 0 when"):
+    assert refused.value.detail == {"log_end": end, "expected": end - 1}
+    with pytest.raises(RefusedByState) as refused:
         begin(cluster.root, new_timeline=True, if_log_end=0)
+    assert refused.value.detail["expected"] == 0
     assert begin(cluster.root, new_timeline=True, if_log_end=end).outcome is InitOutcome.ADOPTED
 
 

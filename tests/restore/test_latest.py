@@ -61,8 +61,9 @@ def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> N
     assert any("holds no log" in note for note in plan.notes)
     segment_files(cluster.paths.wal)[-1].unlink()
     segment_files(cluster.paths.wal)[-1].unlink()
-    with pytest.raises(NotFound, match="holds no log"):
+    with pytest.raises(NotFound) as refused:
         plan_restore(make_env(DISK), replace(wanted, include_tail=cluster.root))
+    assert "snapshot_index" in refused.value.detail
 
 
 def test_a_tail_without_segments_is_refused(tmp_path: Path) -> None:

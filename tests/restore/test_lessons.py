@@ -129,15 +129,17 @@ class FailingDisk(RealDisk):
 def test_wal_g_1126_an_error_in_reading_is_not_the_archives_end(cluster: Cluster, place: int) -> None:
     """Any error counted as `no more segments`. The server was promoted too early, and data were lost."""
     disk = FailingDisk(segment_files(cluster.archive)[place].name)
-    with pytest.raises(OSError, match="Input/output error"):
+    with pytest.raises(OSError) as refused:
         plan(cluster, LATEST, disk)
+    assert refused.value.errno == errno.EIO
 
 
 def test_an_unreadable_segment_stops_only_the_restores_that_need_it(cluster: Cluster) -> None:
     disk = FailingDisk(segment_files(cluster.archive)[0].name)
     assert plan(cluster, LATEST, disk).path.cut == plan(cluster, LATEST).path.cut
-    with pytest.raises(OSError, match="Input/output error"):
+    with pytest.raises(OSError) as refused:
         plan(cluster, parse_target(until_index=1), disk)
+    assert refused.value.errno == errno.EIO
 
 
 @pytest.mark.parametrize("kept", [0, 100])

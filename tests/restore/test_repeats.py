@@ -32,8 +32,9 @@ def test_to_goes_on_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> Non
     assert run_restore(wanted).already
     other = request(parse_target(until_index=2), cluster, str(to))
     for refused in (other, replace(wanted, again=True)):
-        with pytest.raises(RefusedByState, match="not empty"):
+        with pytest.raises(RefusedByState) as refusal:
             run_restore(refused)
+        assert refusal.value.detail["reason"] == "not_empty"
     assert rows_in(DISK, str(to)) == cluster.rows_at(1)
 
 

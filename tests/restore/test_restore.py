@@ -270,8 +270,9 @@ def test_restore_points_by_name(tmp_path: Path) -> None:
     assert rows["t", "a"][1] == 1
     with pytest.raises(BeyondArchive, match="before-upgrade, twice"):
         plan_restore(make_env(DISK), request(parse_target(until_name="nope"), cluster))
-    with pytest.raises(BadInput, match="more than one"):
+    with pytest.raises(BadInput) as refused:
         plan_restore(make_env(DISK), request(parse_target(until_name="twice"), cluster))
+    assert len(refused.value.detail["indexes"]) == 2
 
 
 def test_an_index_that_no_entry_has(tmp_path: Path) -> None:
@@ -336,8 +337,9 @@ def test_a_listing_that_fails_is_no_empty_archive(tmp_path: Path, monkeypatch: p
 
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
     monkeypatch.setattr(RealDisk, "list", fails)
-    with pytest.raises(OSError, match="Input/output error"):
+    with pytest.raises(OSError) as refused:
         plan_restore(make_env(DISK), wanted)
+    assert refused.value.errno == errno.EIO
     monkeypatch.undo()
     assert plan_restore(make_env(DISK), wanted).path.parts
 
