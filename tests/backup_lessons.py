@@ -143,7 +143,7 @@ LESSONS = {
     21: Lesson(
         "etcd#9096, #8169",
         "Data of another cluster were refused with a line that nobody understood.",
-        (RESTORE + "test_etcd_9096_8169_another_cluster_is_said_in_one_line_with_the_remedy",),
+        (RESTORE + "test_etcd_9096_8169_another_cluster_is_reported_in_one_line_with_the_remedy",),
     ),
     22: Lesson(
         "etcd#6361",
@@ -224,7 +224,7 @@ LESSONS = {
     36: Lesson(
         "tidb#53648",
         "The report did not say which point had been reached.",
-        (RESTORE + "test_tidb_53648_the_report_says_what_was_reached",),
+        (RESTORE + "test_tidb_53648_the_report_shows_what_was_reached",),
     ),
     37: Lesson(
         "tidb#58691",
@@ -239,7 +239,7 @@ LESSONS = {
     39: Lesson(
         "pgbackrest#1490",
         "A restore of hours told nothing of its progress.",
-        (RESTORE + "test_pgbackrest_1490_a_restore_tells_its_progress",),
+        (RESTORE + "test_pgbackrest_1490_a_restore_reports_its_progress",),
     ),
     40: Lesson(
         "pgmoneta#911",

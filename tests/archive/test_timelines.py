@@ -126,7 +126,7 @@ def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster
     assert found.latest is None and [error.exit_code for error in found.unreachable] == [6]
     assert recover(LATEST, production, f"{tmp_path}/r", timeline=own(production)) == production.rows
     assert plan(production, by_time(production.frames[5].time_ns)).path.origin[1] == 6, "before the trial"
-    production.say(Ended(trial.manifest.history.timeline, "a test"))
+    production.write_special(Ended(trial.manifest.history.timeline, "a test"))
     production.seal()
     assert plan(production, LATEST).path.origin[0] == trial.manifest.history.timeline, "it gave way"
 
@@ -155,7 +155,7 @@ def test_the_highest_line_that_ended_is_not_the_latest(production: Cluster, tmp_
     production.put("since", 1)
     production.seal()
     trial.wall_ns = both + HOUR
-    trial.say(Ended(production.manifest.history.timeline, "a test"))
+    trial.write_special(Ended(production.manifest.history.timeline, "a test"))
     trial.seal()
     assert plan(production, LATEST).path.origin[0] == production.manifest.history.timeline
     with pytest.raises(WrongHistory):
@@ -164,7 +164,7 @@ def test_the_highest_line_that_ended_is_not_the_latest(production: Cluster, tmp_
     last = production.put("later", 1)
     production.seal()
     assert plan(production, by_time(last.time_ns)).path.cut.index == last.last
-    production.say(Ended(Timeline(9, 9), "a test"))
+    production.write_special(Ended(Timeline(9, 9), "a test"))
     production.seal()
     with pytest.raises(WrongHistory, match="every timeline of the archive has ended"):
         plan(production, LATEST)

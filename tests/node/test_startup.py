@@ -293,7 +293,7 @@ def test_voters_that_are_only_in_the_log_count(tmp_path: Path) -> None:
     cluster = Cluster.fresh(RealDisk(), str(tmp_path))
     assert look(cluster.disk, cluster.paths).sole_voter
     (own,) = cluster.manifest.configuration.members
-    cluster.say(Configuration((own, own._replace(node_id="n2"))))
+    cluster.write_special(Configuration((own, own._replace(node_id="n2"))))
     cluster.put("a", 1)
     on_disk = look(cluster.disk, cluster.paths)
     assert not on_disk.sole_voter

@@ -1,8 +1,8 @@
-"""A family of clusters over one archive, and the right answer to each question about it.
+"""A family of clusters over one archive, and the expected result of each recovery target.
 
-A root cluster works, is restored to some moment, and continues as a child. Others are restored from it, from
+A root cluster works, is restored to some point, and continues as a child. Others are restored from it, from
 a child, or from an older timeline. All archive into one directory. `Branches.expected` works out the rows
-that a target must give, or the exit code that refuses it. It uses only the recorded truth (world.Cluster),
+that a target must give, or the exit code that refuses it. It uses only what `histories.Cluster` recorded,
 and nothing of neumann/restore.
 """
 
@@ -22,11 +22,11 @@ from neumann.restore.plan import Request
 from tests.support.histories import SECOND, SEGMENT_BYTES, T0, Cluster, Frame, Rows
 
 BAD_INPUT, BEYOND, AMBIGUOUS = 2, 3, 6
-ANY_LINE = ""
+ANY_TIMELINE = ""
 _FOREVER = 1 << 62
 
 
-class PeerReport(NamedTuple):
+class Expected(NamedTuple):
     """Rows, and the (timeline, index) of their last entry, or an exit code."""
 
     exit_code: int
@@ -35,9 +35,9 @@ class PeerReport(NamedTuple):
 
 
 @dataclass
-class Line:
-    """A cluster that archives, and the restore points on its whole line of history. `ended_ns` is when it
-    gave way to another."""
+class Branch:
+    """A cluster that archives, and the restore points of its lineage. `ended_ns` is when it
+    was superseded."""
 
     cluster: Cluster
     points: list[tuple[str, int]] = field(default_factory=list)
@@ -64,7 +64,7 @@ class Line:
         return self.records[-1].time_ns if len(self.records) > 1 else 0
 
     def fork_of(self, number: int) -> int:
-        """The last index of the line's stretch `number`."""
+        """The last index of the lineage's stretch `number`."""
         return self.records[number + 1].fork_index if number + 1 < len(self.records) else _FOREVER
 
     def origin(self, number: int, index: int) -> tuple[str, int]:
@@ -87,70 +87,70 @@ class Branches:
         self.backup = f"{base}/snapshots"
         disk.make_dirs(self.backup)
         self.first_index, self.first_time_ns = 0, T0
-        self.lines = [Line(root)]
+        self.branches = [Branch(root)]
         self._names = 0
-        self.work(self.lines[0])
+        self.work(self.branches[0])
 
     # --- what happens ----------------------------------------------------------------------------
 
-    def work(self, line: Line) -> None:
+    def work(self, branch: Branch) -> None:
         """Write frames of all kinds, restore points, some of them with the same name, and a seal at the
         end."""
-        cluster = line.cluster
+        cluster = branch.cluster
         for _ in range(self.random.randrange(1, 4)):
             cluster.work(self.random.randrange(3, 16), self.backup)
             if self.random.random() < 0.6:
                 self._names += 1
                 name = f"point-{self.random.randint(1, self._names)}"
-                line.points.append((name, cluster.seal(name).last))
+                branch.points.append((name, cluster.seal(name).last))
         cluster.seal()
 
-    def fork_point(self) -> tuple[Line, int]:
-        """Where the next child begins: a line, and an index on it that is not a base."""
-        line = self.random.choice(self.lines)
-        frame = self.random.choice([f for f in line.cluster.frames if f.last <= line.end.last])
-        return line, self.random.randint(frame.first, frame.last)
+    def fork_point(self) -> tuple[Branch, int]:
+        """Where the next child begins: a branch, and an index on it that is not a base."""
+        branch = self.random.choice(self.branches)
+        frame = self.random.choice([f for f in branch.cluster.frames if f.last <= branch.end.last])
+        return branch, self.random.randint(frame.first, frame.last)
 
-    def add_child(self, parent: Line, index: int, root: str, rows: Rows) -> None:
+    def add_child(self, parent: Branch, index: int, root: str, rows: Rows) -> None:
         """`parent` was restored to `index` in `root`, with these rows. The child continues and archives."""
         child = Cluster.restored(parent.cluster, root, rows)
-        line = Line(child, [(name, at) for name, at in parent.points if at <= index])
-        self.work(line)
-        self.lines.append(line)
+        branch = Branch(child, [(name, at) for name, at in parent.points if at <= index])
+        self.work(branch)
+        self.branches.append(branch)
 
     def continue_parent(self) -> None:
-        """Nobody stopped the cluster that the newest child was restored from. It writes on, from about the
+        """The cluster that the newest child was restored from still runs. It writes again, from about the
         time of the restore or later."""
-        *before, made = self.lines[-1].records
-        left = next(line for line in self.lines if line.records == tuple(before))
-        moment_ns = made.time_ns + self.random.choice((-SECOND, 0, 60 * SECOND))
-        left.cluster.wall_ns = max(left.cluster.wall_ns, moment_ns)
+        *before, made = self.branches[-1].records
+        left = next(branch for branch in self.branches if branch.records == tuple(before))
+        resume_ns = made.time_ns + self.random.choice((-SECOND, 0, 60 * SECOND))
+        left.cluster.wall_ns = max(left.cluster.wall_ns, resume_ns)
         if not left.ended_ns:
             self.work(left)
 
     def end(self) -> None:
-        """One line gives way, but not the last that is left."""
-        going = [line for line in self.lines if not line.ended_ns]
-        if len(going) > 1:
-            line = self.random.choice(going)
-            line.ended_ns = line.cluster.say(Ended(Timeline(99, 1), "a test")).time_ns
-            line.cluster.seal()
+        """One timeline is superseded, but not the last that is left."""
+        active = [branch for branch in self.branches if not branch.ended_ns]
+        if len(active) > 1:
+            branch = self.random.choice(active)
+            branch.ended_ns = branch.cluster.write_special(Ended(Timeline(99, 1), "a test")).time_ns
+            branch.cluster.seal()
 
     def retain(self) -> bool:
-        """Delete the log before a snapshot that all lines share, and the older snapshots."""
-        forks = [line.fork_of(0) for line in self.lines]
+        """Delete the log before a snapshot that all branches share, and the older snapshots."""
+        forks = [branch.fork_of(0) for branch in self.branches]
         kept = sorted(filter(None, map(names.parse_snapshot, self.disk.list(self.backup))))
-        usable = [found for found in kept if found[0] <= min(self.lines[0].end.last, *forks)]
+        usable = [snapshot for snapshot in kept if snapshot[0] <= min(self.branches[0].end.last, *forks)]
         if not usable:
             return False
         index, _ = self.random.choice(usable)
-        root = self.lines[0]
+        root = self.branches[0]
         for segment in root.cluster.log.segments():
             if segment.sealed and segment.last_index <= index:
                 self.disk.unlink(f"{self.archive}/{segment.name}")
                 root_first = segment.last_index
-                for line in self.lines:
-                    line.points = [(name, at) for name, at in line.points if at > root_first]
+                for branch in self.branches:
+                    branch.points = [(name, at) for name, at in branch.points if at > root_first]
         for older in kept:
             if older[0] < index:
                 self.disk.remove_tree(f"{self.backup}/{names.snapshot_name(*older)}")
@@ -158,7 +158,7 @@ class Branches:
         self.first_time_ns = next(f.time_ns for f in root.cluster.frames if f.last == index)
         return True
 
-    # --- what is asked ---------------------------------------------------------------------------
+    # --- targets ---------------------------------------------------------------------------------
 
     def request(self, target: Target, timeline: str, to: str) -> Request:
         """A restore to a new directory."""
@@ -174,25 +174,25 @@ class Branches:
             to=to,
         )
 
-    def question(self) -> tuple[Target, str]:
+    def random_target(self) -> tuple[Target, str]:
         """A target and a --timeline: on entries, between them, outside of the archive, and at its edges."""
         rng = self.random
-        line = rng.choice(self.lines)
-        timeline = line.name if rng.random() < 0.7 else ANY_LINE
-        frame = rng.choice(line.cluster.frames)
-        record = rng.choice(line.records)
+        branch = rng.choice(self.branches)
+        timeline = branch.name if rng.random() < 0.7 else ANY_TIMELINE
+        frame = rng.choice(branch.cluster.frames)
+        record = rng.choice(branch.records)
         exclusive = rng.random() < 0.3
         match rng.randrange(8):
             case 0 | 1:
                 index = rng.randint(frame.first, frame.last)
             case 2:
-                edges = (record.fork_index, record.base_index, line.end.last, self.first_index)
+                edges = (record.fork_index, record.base_index, branch.end.last, self.first_index)
                 index = max(0, rng.choice(edges) + rng.choice((-1, 0, 1)))
             case 3 | 4:
                 time_ns = frame.time_ns + rng.choice((-1, 0, 1))
                 return Target(TargetKind.TIME, f"time {time_ns}", time_ns, exclusive=exclusive), timeline
             case 5:
-                edges = (record.fork_time_ns, line.end.time_ns, self.first_time_ns, T0)
+                edges = (record.fork_time_ns, branch.end.time_ns, self.first_time_ns, T0)
                 time_ns = max(1, rng.choice(edges) + rng.choice((-1, 0, 1)))
                 return Target(TargetKind.TIME, f"time {time_ns}", time_ns, exclusive=exclusive), timeline
             case 6:
@@ -204,55 +204,57 @@ class Branches:
                 return Target(TargetKind.LATEST, "latest"), timeline
         return Target(TargetKind.INDEX, f"index {index}", index=index, exclusive=exclusive), timeline
 
-    def expected(self, target: Target, timeline: str) -> PeerReport:
-        """The right answer. The lines are in the order of their restores, so the last one is the highest."""
-        if timeline != ANY_LINE:
-            (line,) = (line for line in self.lines if line.name == timeline)
-            return self._on(line, target)
+    def expected(self, target: Target, timeline: str) -> Expected:
+        """The right result. Branches are in the order of their restores, so the last is the highest."""
+        if timeline != ANY_TIMELINE:
+            (branch,) = (branch for branch in self.branches if branch.name == timeline)
+            return self._on(branch, target)
         until_ns = target.time_ns - target.exclusive if target.kind is TargetKind.TIME else _FOREVER
-        found = [one for one in self.lines if one.made_ns <= until_ns <= (one.ended_ns or _FOREVER)]
-        if not found:
-            return PeerReport(AMBIGUOUS)
-        line = found[-1]
-        rivals = [one for one in self.lines if one is not line and not one.ended_ns]
+        candidates = [one for one in self.branches if one.made_ns <= until_ns <= (one.ended_ns or _FOREVER)]
+        if not candidates:
+            return Expected(AMBIGUOUS)
+        branch = candidates[-1]
+        rivals = [one for one in self.branches if one is not branch and not one.ended_ns]
         others = [frame for one in rivals for frame in self._data(one)]
-        if any(line.made_ns < frame.time_ns <= until_ns for frame in others):
-            return PeerReport(AMBIGUOUS)
-        return self._on(line, target)
+        if any(branch.made_ns < frame.time_ns <= until_ns for frame in others):
+            return Expected(AMBIGUOUS)
+        return self._on(branch, target)
 
-    def _data(self, line: Line) -> list[Frame]:
+    def _data(self, branch: Branch) -> list[Frame]:
         """The archived frames of clients on this timeline itself."""
-        base = line.records[-1].base_index
-        return [f for f in line.cluster.frames if f.is_data and base < f.first and f.last <= line.end.last]
+        base = branch.records[-1].base_index
+        return [
+            f for f in branch.cluster.frames if f.is_data and base < f.first and f.last <= branch.end.last
+        ]
 
-    def _on(self, line: Line, target: Target) -> PeerReport:
+    def _on(self, branch: Branch, target: Target) -> Expected:
         match target.kind:
             case TargetKind.LATEST:
-                return self._state(line, len(line.records) - 1, line.end.last)
+                return self._state(branch, len(branch.records) - 1, branch.end.last)
             case TargetKind.TIME:
-                return self._at_time(line, target.time_ns - target.exclusive)
+                return self._at_time(branch, target.time_ns - target.exclusive)
             case TargetKind.INDEX:
                 index = target.index
             case TargetKind.NAME:
-                named = [at for name, at in line.points if name == target.name]
+                named = [at for name, at in branch.points if name == target.name]
                 if len(named) != 1:
-                    return PeerReport(BAD_INPUT if named else BEYOND)
+                    return Expected(BAD_INPUT if named else BEYOND)
                 index = named[0]
-        for number, record in enumerate(line.records):
-            if index == record.base_index or record.base_index < index <= line.fork_of(number):
-                return self._state(line, number, index - target.exclusive)
-        return PeerReport(BAD_INPUT)  # between a fork and the next base
+        for number, record in enumerate(branch.records):
+            if index == record.base_index or record.base_index < index <= branch.fork_of(number):
+                return self._state(branch, number, index - target.exclusive)
+        return Expected(BAD_INPUT)  # between a fork and the next base
 
-    def _at_time(self, line: Line, time_ns: int) -> PeerReport:
-        if not self.first_time_ns <= time_ns <= line.end.time_ns:
-            return PeerReport(BEYOND)
-        index = line.cluster.index_at(time_ns)
-        number = max(n for n, record in enumerate(line.records) if record.base_index <= index)
-        return self._state(line, number, index)
+    def _at_time(self, branch: Branch, time_ns: int) -> Expected:
+        if not self.first_time_ns <= time_ns <= branch.end.time_ns:
+            return Expected(BEYOND)
+        index = branch.cluster.index_at(time_ns)
+        number = max(n for n, record in enumerate(branch.records) if record.base_index <= index)
+        return self._state(branch, number, index)
 
-    def _state(self, line: Line, number: int, index: int) -> PeerReport:
-        index = max(index, line.records[number].base_index) if number else index
-        origin = line.origin(number, index)
-        if index < self.first_index or index > line.end.last:
-            return PeerReport(BEYOND)
-        return PeerReport(0, line.cluster.rows_at(origin[1]), origin)
+    def _state(self, branch: Branch, number: int, index: int) -> Expected:
+        index = max(index, branch.records[number].base_index) if number else index
+        origin = branch.origin(number, index)
+        if index < self.first_index or index > branch.end.last:
+            return Expected(BEYOND)
+        return Expected(0, branch.cluster.rows_at(origin[1]), origin)

@@ -16,7 +16,7 @@ def mark(index: int, time_s: float, clock_s: float, spread_s: float = 0.0) -> Ti
     return TimeMark(index, round(time_s * S), round(clock_s * S), round(error_s * S))
 
 
-def found(*marks: TimeMark) -> list[ClockError]:
+def errors_in(*marks: TimeMark) -> list[ClockError]:
     return find_stretches([TimeMark(0, 0, 0, 0), *marks], BEGUN_S * S)
 
 
@@ -25,21 +25,21 @@ def refused(stretches: list[ClockError], time_s: float) -> bool:
 
 
 def test_right_clocks_and_a_quiet_night() -> None:
-    assert found(mark(1, 36_100, 36_100), mark(2, 36_200, 36_199), mark(3, 80_000, 80_000)) == []
+    assert errors_in(mark(1, 36_100, 36_100), mark(2, 36_200, 36_199), mark(3, 80_000, 80_000)) == []
 
 
-def test_markers_of_feature_level_1_say_nothing() -> None:
+def test_markers_of_feature_level_1_report_no_skew() -> None:
     old = TimeMark(2, 80_000 * S, 0, 0)
-    assert found(mark(1, 36_100, 36_100), old, mark(3, 90_000, 90_000)) == []
+    assert errors_in(mark(1, 36_100, 36_100), old, mark(3, 90_000, 90_000)) == []
 
 
 def test_a_clock_ahead_over_a_restart_of_a_node_alone() -> None:
     """While it was ahead, the clock agreed with log time, so that marker finds nothing wrong. The next one
     shows that all since 10:01:40 is."""
     ahead = [mark(1, 36_100, 36_100), mark(2, 65_000, 65_000), mark(3, 65_000.1, 36_300)]
-    assert refused(found(*ahead), 36_150) and refused(found(*ahead), 70_000)
-    assert not refused(found(*ahead), 36_100) and not refused(found(*ahead), 36_050)
-    [stretch] = found(*ahead, mark(4, 65_001, 65_000.5))
+    assert refused(errors_in(*ahead), 36_150) and refused(errors_in(*ahead), 70_000)
+    assert not refused(errors_in(*ahead), 36_100) and not refused(errors_in(*ahead), 36_050)
+    [stretch] = errors_in(*ahead, mark(4, 65_001, 65_000.5))
     assert [one.index for one in stretch.marks] == [1, 2, 3, 4]
     assert stretch.has(65_000 * S) and not stretch.has(65_001 * S)
     assert [one.index for one in stretch.around(36_250 * S)] == [1, 2]
@@ -47,13 +47,13 @@ def test_a_clock_ahead_over_a_restart_of_a_node_alone() -> None:
 
 
 def test_a_clock_that_was_set_before_the_first_marker() -> None:
-    stretches = found(mark(1, 43_300, 43_300, spread_s=7200), mark(2, 43_310, 43_310))
+    stretches = errors_in(mark(1, 43_300, 43_300, spread_s=7200), mark(2, 43_310, 43_310))
     assert refused(stretches, 43_290) and not refused(stretches, 43_400)
 
 
 def test_a_clock_behind_for_a_while_spoils_no_time_before() -> None:
     """It stepped back and forward again, so it was wrong between, and not the hour before."""
-    stretches = found(
+    stretches = errors_in(
         mark(1, 50_000, 50_000),
         mark(2, 50_100, 50_100),
         mark(3, 50_101, 46_501, spread_s=3600),
@@ -66,13 +66,13 @@ def test_a_clock_behind_for_a_while_spoils_no_time_before() -> None:
 
 
 def test_a_clock_that_shows_1970_spoils_no_time_before() -> None:
-    stretches = found(mark(1, 50_000, 50_000), mark(2, 50_100, 50_100), mark(3, 50_101, 5))
+    stretches = errors_in(mark(1, 50_000, 50_000), mark(2, 50_100, 50_100), mark(3, 50_101, 5))
     assert not refused(stretches, 50_050) and refused(stretches, 50_200)
 
 
 @pytest.mark.parametrize("spread_s", [0.0, 1.9])
 def test_stretches_that_overlap_are_one(spread_s: float) -> None:
-    [stretch] = found(
+    [stretch] = errors_in(
         mark(1, 36_100, 36_100),
         mark(2, 36_200, 36_200, spread_s=5),
         mark(3, 36_210, 36_210, spread_s),

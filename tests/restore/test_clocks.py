@@ -24,7 +24,7 @@ def fail_over(cluster: Cluster, skew_ns: int) -> None:
     """Another leader, whose clock differs by `skew_ns` from the true time."""
     cluster.term += 1
     cluster.skew_ns = skew_ns
-    cluster.say(Noop())
+    cluster.write_special(Noop())
 
 
 @pytest.fixture(params=["an hour ahead, then failover", "set back by half an hour", "ahead, and ahead again"])
@@ -50,7 +50,7 @@ def plan(cluster: Cluster, time_ns: int, *, exclusive: bool = False) -> Plan:
     )
 
 
-def test_every_time_names_one_state_and_the_plan_says_its_edges(cluster: Cluster) -> None:
+def test_every_time_names_one_state_and_the_plan_shows_its_edges(cluster: Cluster) -> None:
     """Log time never goes back: a leader whose clock is behind adds one nanosecond at a time."""
     frames: list[Frame | None] = [None, *cluster.frames]
     for before, frame in zip(frames, cluster.frames, strict=False):
@@ -83,7 +83,7 @@ def test_a_machine_whose_clock_is_behind_the_archive_restores_nothing(tmp_path: 
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     end = cluster.put("a", 1)
     clock_ns = end.time_ns + SECOND
-    cluster.say(Marker(seal=True, clock_ns=clock_ns, clocks=3))
+    cluster.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     cluster.copy_archive()
     wanted = request(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
     with pytest.raises(RefusedByState) as refused:
@@ -102,7 +102,7 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     clock_ns = child.manifest.history.records[-1].time_ns + HOUR
     child.wall_ns = clock_ns - SECOND
-    child.say(Marker(seal=True, clock_ns=clock_ns, clocks=3))
+    child.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     child.copy_archive()
     again = request(parse_target(until_index=index), cluster, timeline=own(cluster))
     with pytest.raises(RefusedByState) as refused:
@@ -119,7 +119,7 @@ def test_a_time_at_which_the_clock_was_wrong_is_refused_unless_it_was_printed(tm
     made.put("while ahead", 1)
     fail_over(made, 0)
     late = made.put("since", 1)
-    made.say(Marker(seal=True, clock_ns=made.wall_ns, clocks=1))
+    made.write_special(Marker(seal=True, clock_ns=made.wall_ns, clocks=1))
     made.copy_archive()
     index = made.frames[-1].last
     with pytest.raises(BeyondArchive) as refused:

@@ -23,7 +23,7 @@ def clone(cluster: Cluster, root: str) -> Cluster:
     return Cluster.restored(cluster, root, cluster.rows)
 
 
-def test_an_archive_with_files_of_a_clone_is_used_by_who_says_whose_are_meant(tmp_path: Path) -> None:
+def test_an_archive_with_files_of_a_clone_needs_a_timeline(tmp_path: Path) -> None:
     """Bug: a clone archived with cp into the archive of production. After that nothing could be restored from
     it, not even with --timeline, and the refusal named no remedy."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)

@@ -100,15 +100,15 @@ def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
     assert rows_in(DISK, f"{tmp_path}/to") == cluster.rows
 
 
-@pytest.mark.parametrize(("keys", "said"), [("abcd", "invalid table file header"), ("cdba", "out of order")])
-def test_a_bad_table_is_found(tmp_path: Path, keys: str, said: str) -> None:
+@pytest.mark.parametrize(("keys", "cause"), [("abcd", "invalid table file header"), ("cdba", "out of order")])
+def test_a_bad_table_is_found(tmp_path: Path, keys: str, cause: str) -> None:
     """Only the helper reads the first bytes of a table. Rows out of order would keep a merge from ending."""
     ref = write_runs(DISK, str(tmp_path), [Columns(list(keys), [b"1"] * 4, [1] * 4, [1] * 4)], 1000)
     assert ref is not None
     with (tmp_path / names.table_name(ref.digest)).open("r+b") as file:
         file.write(b"X")
     manifest = Cluster.fresh(DISK, str(tmp_path)).manifest._replace(tables=(ref,))
-    with pytest.raises(Corrupt, match=said):
+    with pytest.raises(Corrupt, match=cause):
         replay.read_content(DISK, str(tmp_path), manifest)
 
 

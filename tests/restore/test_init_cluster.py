@@ -136,7 +136,7 @@ def test_a_log_alone_is_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp
     assert begin(root).outcome is InitOutcome.CREATED
 
 
-def test_going_back_to_an_older_snapshot_has_to_be_asked_for(cluster: Cluster, tmp_path: Path) -> None:
+def test_an_older_snapshot_is_adopted_only_on_request(cluster: Cluster, tmp_path: Path) -> None:
     root = backup(cluster, tmp_path / "new", "raft/snapshots")
     shutil.rmtree(Path(root, "raft/snapshots/latest"))
     newest, older, *_ = find_data(DISK, Paths(root))
@@ -157,7 +157,7 @@ def test_data_of_two_clusters_are_refused(cluster: Cluster, tmp_path: Path) -> N
         begin(root)
 
 
-def test_a_members_state_is_refused_and_goes_on_with_new_timeline(cluster: Cluster) -> None:
+def test_a_members_state_is_refused_and_continues_with_new_timeline(cluster: Cluster) -> None:
     member = Paths(cluster.root)
     newest = load_newest(DISK, member.store)
     assert newest is not None
@@ -186,17 +186,17 @@ def test_new_timeline_refuses_where_the_log_lost_what_was_synced(cluster: Cluste
         begin(cluster.root, new_timeline=True)
 
 
-def test_a_living_cluster_is_in_the_way(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_running_cluster_blocks_a_bootstrap(cluster: Cluster, tmp_path: Path) -> None:
     alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
     env = make_env(DISK, peers=Peers({"h2:7878": alive}))
     root = backup(cluster, tmp_path / "new", "store")
-    for place in (root, str(tmp_path / "empty")):
+    for directory in (root, str(tmp_path / "empty")):
         with pytest.raises(InUse, match="n2 at h2:7878"):
-            begin(place, env, peers={"n2": "h2:7878"})
-        assert not DISK.exists(Paths(place).vote)
+            begin(directory, env, peers={"n2": "h2:7878"})
+        assert not DISK.exists(Paths(directory).vote)
 
 
-def test_no_empty_cluster_begins_beside_a_member_that_nobody_leads(cluster: Cluster, tmp_path: Path) -> None:
+def test_no_empty_cluster_begins_beside_a_member_without_a_leader(cluster: Cluster, tmp_path: Path) -> None:
     """Bug: only a peer that serves was an obstacle. On an empty disk beside the last member of a lost
     majority, a second cluster began, and the third node joined it."""
     stuck = {"cluster_id": cluster.manifest.history.cluster_id, "serves": False, "vote": True, "data": None}
@@ -262,7 +262,7 @@ def run_adopt(disk: SimDisk, root: str, env: Env) -> None:
     adopt(replace(env, disk=disk), Paths(root), SoleVoter("n9", "h9:7878", SEGMENT_BYTES), Fork("test"))
 
 
-def test_every_crash_point_of_a_formation_leaves_no_member_or_a_whole_one() -> None:
+def test_every_crash_point_of_a_formation_leaves_no_member_or_a_complete_one() -> None:
     model = SimDisk()
     model.make_dirs("/n1")
     paths = Paths("/n1")
@@ -278,8 +278,8 @@ def test_every_crash_point_of_a_formation_leaves_no_member_or_a_whole_one() -> N
         disk.crash_at = None
         formed.add(disk.exists(paths.vote))
         if not disk.exists(paths.vote):
-            found = look(disk, paths)
-            assert found.data is None and not found.foreign, "the next start forms a cluster too"
+            state = look(disk, paths)
+            assert state.data is None and not state.foreign, "the next start forms a cluster too"
             write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
         assert load_newest(disk, paths.store) == base
         for decode, path in (
@@ -314,13 +314,13 @@ def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> No
         write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
         assert open_published(disk, f"{paths.snapshots}/{base.snapshot_id}") == base
         disk.unlink(paths.vote)
-        found = look(disk, paths)
-        assert found.history is None and found.data is None
+        state = look(disk, paths)
+        assert state.history is None and state.data is None
     write_manifest(disk, paths.store, second)
     assert look(disk, paths).data is None
 
 
-def test_advice_that_is_typed_too_late_is_refused(cluster: Cluster) -> None:
+def test_outdated_advice_is_refused(cluster: Cluster) -> None:
     end = cluster.log.last.index
     set_mark(cluster, end)
     with pytest.raises(RefusedByState) as refused:
@@ -332,7 +332,7 @@ def test_advice_that_is_typed_too_late_is_refused(cluster: Cluster) -> None:
     assert begin(cluster.root, new_timeline=True, if_log_end=end).outcome is InitOutcome.ADOPTED
 
 
-def test_new_timeline_takes_the_published_copy_of_a_damaged_manifest(cluster: Cluster) -> None:
+def test_new_timeline_takes_the_published_copy_of_a_corrupt_manifest(cluster: Cluster) -> None:
     """Bug: it began with an older snapshot, to which the log did not reach back, and was refused."""
     set_mark(cluster, cluster.log.last.index)
     for path in Path(cluster.paths.store).glob("*.manifest"):

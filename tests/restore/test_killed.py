@@ -1,5 +1,5 @@
-"""wal-replay is killed with SIGKILL at random moments. The directory then holds the whole old state or the
-whole new one.
+"""wal-replay is killed with SIGKILL at random moments. The directory then holds the complete old state or the
+complete new one.
 
 The same command again finishes or undoes what had begun, and ends with exactly the rows of the target.
 """
@@ -36,8 +36,8 @@ def kill_after(words: list[str], seconds: float) -> bool:
     """Whether the kill came before the end."""
     process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     try:
-        _, said = process.communicate(timeout=seconds)
-        assert process.returncode == 0, said
+        _, stderr = process.communicate(timeout=seconds)
+        assert process.returncode == 0, stderr
         return False
     except subprocess.TimeoutExpired:
         process.kill()
@@ -92,11 +92,11 @@ def kept_aside(data: Path) -> bytes:
     return (kept / "raft/vote").read_bytes()
 
 
-def test_a_few_moments(tmp_path: Path) -> None:
+def test_a_few_kill_times(tmp_path: Path) -> None:
     rounds(6, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_fifty_moments(tmp_path: Path) -> None:
+def test_fifty_kill_times(tmp_path: Path) -> None:
     rounds(50, tmp_path)

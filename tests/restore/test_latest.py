@@ -107,7 +107,7 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("a", 1)
     archived = cluster.seal()
-    cluster.say(Noop())
+    cluster.write_special(Noop())
     wanted = request(LATEST, cluster)
     assert not plan_restore(make_env(DISK), wanted).notes, "no data are left out"
     last = cluster.put("b", 2)
@@ -121,8 +121,8 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 
-def test_an_own_log_that_is_damaged_hinders_no_restore(tmp_path: Path) -> None:
-    """Many restores happen because a disk is damaged."""
+def test_a_corrupt_local_log_hinders_no_restore(tmp_path: Path) -> None:
+    """Many restores happen because a disk is corrupt."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("a", 1)
     cluster.seal()

@@ -100,15 +100,15 @@ def test_pgbackrest_1526_1934_an_idle_log_proves_that_nothing_happened(cluster: 
 
 
 def test_pgbackrest_1168_a_target_that_is_the_backups_own_time(cluster: Cluster) -> None:
-    """A backup could not become consistent at its own stop time. A snapshot is one moment, and can be
+    """A backup could not become consistent at its own stop time. A snapshot is one point in time, and can be
     restored."""
     without_the_begin(cluster)
     (snapshot,) = list_published(DISK, backup_of(cluster))
     assert snapshot.manifest is not None
-    moment = snapshot.manifest.time_ns
-    assert plan(cluster, at(moment)).path.cut.index == snapshot.manifest.point.index
+    time_ns = snapshot.manifest.time_ns
+    assert plan(cluster, at(time_ns)).path.cut.index == snapshot.manifest.point.index
     with pytest.raises(BeyondArchive):
-        plan(cluster, at(moment - 1))
+        plan(cluster, at(time_ns - 1))
 
 
 class FailingDisk(RealDisk):
@@ -120,15 +120,15 @@ class FailingDisk(RealDisk):
     def open(self, path: str, *, write: bool = False, create: bool = False) -> RealFile:
         if self.part in path:
             raise OSError(errno.EIO, "Input/output error", path)
-        found = super().open(path, write=write, create=create)
-        assert isinstance(found, RealFile)
-        return found
+        file = super().open(path, write=write, create=create)
+        assert isinstance(file, RealFile)
+        return file
 
 
-@pytest.mark.parametrize("place", [2, -1])
-def test_wal_g_1126_an_error_in_reading_is_not_the_archives_end(cluster: Cluster, place: int) -> None:
+@pytest.mark.parametrize("position", [2, -1])
+def test_wal_g_1126_an_error_in_reading_is_not_the_archives_end(cluster: Cluster, position: int) -> None:
     """Any error counted as `no more segments`. The server was promoted too early, and data were lost."""
-    disk = FailingDisk(segment_files(cluster.archive)[place].name)
+    disk = FailingDisk(segment_files(cluster.archive)[position].name)
     with pytest.raises(OSError) as refused:
         plan(cluster, LATEST, disk)
     assert refused.value.errno == errno.EIO
@@ -157,7 +157,7 @@ def test_wal_g_63_wal_e_169_a_short_segment_in_the_middle(cluster: Cluster, kept
 def test_wal_g_use_sentinel_time_order_is_by_ancestry_and_not_by_name(cluster: Cluster) -> None:
     """After a timeline began anew, new backups had names before those of old ones, and the new ones were
     deleted. Here `latest` is the end of the child. The parent's snapshot has a higher number than the fork,
-    but is not on the child's line."""
+    but is not on the child's lineage."""
     to = f"{cluster.archive}-child"
     run_restore(request(cluster, at(cluster.frames[1].time_ns), to))
     child = Cluster.restored(cluster, to, rows_in(DISK, to))
@@ -190,7 +190,7 @@ def test_etcd_16028_kubernetes_118501_revisions_never_go_back(cluster: Cluster) 
     assert base.point.index > cluster.log.last.index and base.point.term > cluster.term
 
 
-def test_etcd_9096_8169_another_cluster_is_said_in_one_line_with_the_remedy(
+def test_etcd_9096_8169_another_cluster_is_reported_in_one_line_with_the_remedy(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
@@ -235,19 +235,19 @@ def test_tidb_68857_36246_the_point_that_is_shown_can_be_restored(cluster: Clust
     assert plan(cluster, parse_target(until=shown)).path.cut.index <= cluster.archived_end.last
 
 
-def test_tidb_53648_the_report_says_what_was_reached(cluster: Cluster, tmp_path: Path) -> None:
+def test_tidb_53648_the_report_shows_what_was_reached(cluster: Cluster, tmp_path: Path) -> None:
     report = run_restore(request(cluster, at(cluster.frames[2].time_ns), str(tmp_path / "to")))
     assert report.restored.reached_index == cluster.frames[2].last
     assert report.restored.reached_time_ns == cluster.frames[2].time_ns
     assert report.restored.rows == len(cluster.rows_at(cluster.frames[2].last)) and report.restored.digest
 
 
-def test_pgbackrest_1490_a_restore_tells_its_progress(cluster: Cluster, tmp_path: Path) -> None:
-    told: list[tuple[int, int]] = []
+def test_pgbackrest_1490_a_restore_reports_its_progress(cluster: Cluster, tmp_path: Path) -> None:
+    reports: list[tuple[int, int]] = []
     env = make_env(DISK)
     planned = plan_restore(env, request(cluster, LATEST, str(tmp_path / "to")))
-    asyncio.run(restore(env, planned, lambda done, of: told.append((done, of))))
-    assert told and told[-1][0] == told[-1][1] > 0
+    asyncio.run(restore(env, planned, lambda done, of: reports.append((done, of))))
+    assert reports and reports[-1][0] == reports[-1][1] > 0
 
 
 def test_pgmoneta_911_a_failed_restore_leaves_nothing_half_written(cluster: Cluster) -> None:
@@ -279,13 +279,13 @@ def test_foundationdb_1740_what_another_tool_aged_out_is_not_promised(tmp_path: 
     )
     for number, path in enumerate(by_age[:-1]):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
-        (found,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
-        for place, window in enumerate(found):
+        (windows,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
+        for position, window in enumerate(windows):
             for index in {window.first_index, window.last_index}:
-                to = str(tmp_path / f"to-{number}-{place}-{index}")
+                to = str(tmp_path / f"to-{number}-{position}-{index}")
                 run_restore(request(cluster, parse_target(until_index=index), to))
                 assert rows_in(DISK, to) == cluster.rows_at(index)
-        before = found[0].first_index - 1 if found else cluster.archived_end.last
+        before = windows[0].first_index - 1 if windows else cluster.archived_end.last
         if before >= 0:
             with pytest.raises((BeyondArchive, ArchiveGap)):
                 plan(cluster, parse_target(until_index=before))

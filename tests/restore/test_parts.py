@@ -16,7 +16,7 @@ from neumann.format import names
 from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
 from neumann.wal.segment_file import intact_frames
-from tests.restore.test_damage import plan
+from tests.restore.test_corruption import plan
 from tests.restore.test_restore import request, run_restore
 from tests.support.histories import Cluster, Rows, rows_in
 
@@ -35,10 +35,10 @@ def written(root: Path, last: int = 9, value: str = "x") -> Cluster:
 def stream(cluster: Cluster, first: int, last: int) -> Path:
     """Write these entries of the open segment to the archive, as one part."""
     data = Path(cluster.log.segments()[-1].path).read_bytes()
-    found = intact_frames(data, "")
-    frames = decode_run(data[SEGMENT_HEADER_BYTES : found.bytes])
-    before = frames[first - 3].header.end if first > 2 else found.header.previous
-    header = SegmentHeader(found.header.cluster_id, found.header.timeline, first, before.term, before.chain)
+    intact = intact_frames(data, "")
+    frames = decode_run(data[SEGMENT_HEADER_BYTES : intact.bytes])
+    before = frames[first - 3].header.end if first > 2 else intact.header.previous
+    header = SegmentHeader(intact.header.cluster_id, intact.header.timeline, first, before.term, before.chain)
     part = Path(cluster.archive, names.segment_name(header.timeline, first) + names.PART)
     part.write_bytes(encode_header(header) + b"".join(one.data for one in frames[first - 2 : last - 1]))
     return part
@@ -63,8 +63,8 @@ def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
             plan(cluster)
         assert refused.value.exit_code in (5, 6) and problems(cluster) == {type(refused.value)}, offset
     assert plan(cluster, parse_target(until_index=2)).path.cut.index == 2
-    wrong: list[NeumannError] = []
-    assert len(list(search(Catalog(DISK, cluster.archive), Query(), wrong))) == 1 and len(wrong) == 1
+    errors: list[NeumannError] = []
+    assert len(list(search(Catalog(DISK, cluster.archive), Query(), errors))) == 1 and len(errors) == 1
 
 
 def test_a_torn_part_is_the_end_of_the_log(tmp_path: Path) -> None:
@@ -72,9 +72,11 @@ def test_a_torn_part_is_the_end_of_the_log(tmp_path: Path) -> None:
     cluster = written(tmp_path, 3, "x" * 600)
     one_frame = stream(cluster, 2, 2).stat().st_size
     part = stream(cluster, 2, 3)
-    whole = part.read_bytes()
-    cut = [(size, whole[:size]) for size in (0, 30, 64, 80, one_frame - 1, one_frame + 9, len(whole) - 1)]
-    zeroed = [(size, whole[:size].ljust(len(whole), b"\0")) for size in (0, 512, one_frame, 1024)]
+    original = part.read_bytes()
+    cut = [
+        (size, original[:size]) for size in (0, 30, 64, 80, one_frame - 1, one_frame + 9, len(original) - 1)
+    ]
+    zeroed = [(size, original[:size].ljust(len(original), b"\0")) for size in (0, 512, one_frame, 1024)]
     for size, data in cut + zeroed:
         part.write_bytes(data)
         assert plan(cluster).path.cut.index == (2 if size >= one_frame else 1), size

@@ -18,7 +18,7 @@ from tests.support.histories import Cluster, make_env, rows_in
 DISK = RealDisk()
 
 
-def test_to_goes_on_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> None:
+def test_to_resumes_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> None:
     """Bug: the debris of a killed restore in the new directory was refused with `is not empty`."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 10)
     cluster.put("a", 1)
@@ -38,7 +38,7 @@ def test_to_goes_on_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> Non
     assert rows_in(DISK, str(to)) == cluster.rows_at(1)
 
 
-def test_again_says_that_the_directory_has_gone_on(tmp_path: Path) -> None:
+def test_a_repeat_reports_that_the_directory_has_advanced(tmp_path: Path) -> None:
     """Bug: the message was `is at this point`, although the directory had taken writes since."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("kept", 1)
@@ -95,8 +95,8 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
         assert rows_in(DISK, str(root)) == cluster.rows and run_restore(wanted).already
 
 
-def test_a_restore_that_came_out_too_early_shows_the_way_on(tmp_path: Path) -> None:
-    """Bug: after a restore to a moment that was too early, a later one was refused as `after the archive's
+def test_a_restore_that_ended_too_early_names_the_older_timeline(tmp_path: Path) -> None:
+    """Bug: after a restore to a time that was too early, a later one was refused as `after the archive's
     end` or `no entry`. But the archive has it, on the older timeline. A time finds it by itself; for an entry
     and a name, the remedy names that timeline."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
@@ -104,8 +104,8 @@ def test_a_restore_that_came_out_too_early_shows_the_way_on(tmp_path: Path) -> N
     cluster.seal("good")
     run_restore(request(parse_target(until_index=2), cluster))
     left = own(cluster)
-    found = plan_restore(make_env(DISK), request(by_time(frames[3].time_ns), cluster))
-    assert found.path.origin[1] == 4
+    planned = plan_restore(make_env(DISK), request(by_time(frames[3].time_ns), cluster))
+    assert planned.path.origin[1] == 4
     for target in (parse_target(until_index=4), parse_target(until_name="good")):
         with pytest.raises(NeumannError) as refused:
             run_restore(request(target, cluster))

@@ -171,19 +171,19 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
     before = sorted(str(path) for path in tmp_path.rglob("*"))
     wanted = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
     plan = plan_restore(make_env(DISK), wanted)
-    facts = plan_json(plan)
-    assert facts["taken"] == {
+    summary = plan_json(plan)
+    assert summary["taken"] == {
         "index": reached.last,
-        "time": facts["cut"]["time"],
+        "time": summary["cut"]["time"],
         "time_ns": reached.time_ns,
         "what": "put t/a",
     }
-    assert facts["not_taken"]["what"] == "put t/b"
-    assert any("every byte checked" in line for line in plan_lines(facts))
+    assert summary["not_taken"]["what"] == "put t/b"
+    assert any("every byte checked" in line for line in plan_lines(summary))
     assert sorted(str(path) for path in tmp_path.rglob("*")) == before
 
 
-def test_a_cut_inside_of_a_frame_is_said(tmp_path: Path) -> None:
+def test_a_cut_inside_a_frame_is_reported(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 3)
     frame = cluster.data(5)
     cluster.seal()
@@ -230,9 +230,9 @@ def test_every_window_that_is_printed_is_accepted(tmp_path: Path, seed: int) -> 
     rng = random.Random(seed)
     for path in rng.sample(segment_files(cluster.archive), 2):
         path.unlink()
-    (found,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
-    assert found
-    for window in found:
+    (windows,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
+    assert windows
+    for window in windows:
         for index in {window.first_index, window.last_index}:
             wanted = request(parse_target(until_index=index), cluster, f"{tmp_path}/x")
             assert plan_restore(make_env(DISK), wanted).path.cut.index == index
@@ -245,7 +245,7 @@ def test_every_window_that_is_printed_is_accepted(tmp_path: Path, seed: int) -> 
         assert refused.value.exit_code in (3, 4)
 
 
-def test_a_snapshot_alone_is_a_window_of_one_moment(tmp_path: Path) -> None:
+def test_a_snapshot_alone_is_a_window_of_one_point(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("a", 1)
     manifest = cluster.snapshot(f"{cluster.archive}-snapshots")
@@ -392,7 +392,7 @@ def test_every_refusal_is_an_error_of_the_product(tmp_path: Path) -> None:
             assert str(error)
 
 
-def test_start_paused_takes_no_writes_until_somebody_has_looked(tmp_path: Path) -> None:
+def test_start_paused_takes_no_writes_until_resumed(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 13)
     cluster.put("a", 1)
     cluster.seal()
@@ -407,12 +407,12 @@ def test_start_paused_takes_no_writes_until_somebody_has_looked(tmp_path: Path) 
     assert recover(parse_target(until="latest"), child, f"{tmp_path}/again") == child.rows
 
 
-def test_the_tail_of_a_stopped_node_is_taken_only_where_it_is_asked_for(tmp_path: Path) -> None:
+def test_the_tail_of_a_stopped_node_is_taken_only_on_request(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 14)
     cluster.put("a", 1)
     archived = cluster.seal()
     cluster.put("b", 2)
-    cluster.say(Marker(seal=True))  # sealed, and not archived
+    cluster.write_special(Marker(seal=True))  # sealed, and not archived
     last = cluster.put("c", 3)  # in the open segment
     cluster.log.close()
     with pytest.raises(BeyondArchive):
@@ -439,8 +439,8 @@ def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Pat
     cluster.log.close()
     open_segment = segment_files(cluster.paths.wal)[-1]
     data = bytearray(open_segment.read_bytes())
-    place = data.rindex(b"t", 0, len(bytes(data).rstrip(bytes(1))))
-    data[place] ^= 1
+    position = data.rindex(b"t", 0, len(bytes(data).rstrip(bytes(1))))
+    data[position] ^= 1
     open_segment.write_bytes(data)
     latest = request(parse_target(until="latest"), cluster, f"{tmp_path}/r", include_tail=cluster.root)
     with pytest.raises(Corrupt, match=f"index {torn.last}") as refused:
@@ -451,7 +451,7 @@ def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Pat
     assert rows == cluster.rows_at(good.last)
 
 
-def test_a_delta_restore_copies_only_what_is_missing_or_damaged(tmp_path: Path) -> None:
+def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 16)
     backup = f"{cluster.archive}-snapshots"
     cluster.put("a", 1)
@@ -464,10 +464,10 @@ def test_a_delta_restore_copies_only_what_is_missing_or_damaged(tmp_path: Path) 
     for manifest_file in store.glob("*.manifest"):
         manifest_file.unlink()
     copies = {}
-    for case in ("whole", "whole, not asked for", "damaged", "missing"):
+    for case in ("intact", "intact, not asked for", "corrupt", "missing"):
         root = tmp_path / case
         shutil.copytree(cluster.root, root)
-        if case == "damaged":
+        if case == "corrupt":
             data = bytearray((root / "store" / name).read_bytes())
             data[20] ^= 1
             (root / "store" / name).write_bytes(data)
@@ -478,8 +478,8 @@ def test_a_delta_restore_copies_only_what_is_missing_or_damaged(tmp_path: Path) 
         )
         copies[case] = run_restore(wanted).copied_bytes
         assert rows_in(DISK, str(root)) == cluster.rows
-    whole = (Path(backup, manifest.snapshot_id) / name).stat().st_size
-    assert copies == {"whole": 0, "whole, not asked for": whole, "damaged": whole, "missing": whole}
+    size = (Path(backup, manifest.snapshot_id) / name).stat().st_size
+    assert copies == {"intact": 0, "intact, not asked for": size, "corrupt": size, "missing": size}
 
 
 def test_a_long_replay_holds_few_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

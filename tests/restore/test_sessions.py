@@ -18,7 +18,7 @@ from tests.support.histories import Cluster
 
 def test_a_restore_replays_sessions_and_begins_without_them(tmp_path: Path) -> None:
     """A repeated command after the snapshot must not be applied. A client of the old timeline must not find
-    its session, because its answers may be of entries after the restored point."""
+    its session, because its replies may be of entries after the restored point."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 4)
     while len(cluster.sent) < 5:
         cluster.data()

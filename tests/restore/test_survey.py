@@ -37,23 +37,23 @@ def cluster(tmp_path: Path) -> Cluster:
 
 def wrong_in(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
     """The errors in this repository. A restore to its end finds them too, or succeeds."""
-    found = survey(DISK, Source(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
-    wrong = found.check.problems + found.unreachable
+    archive = survey(DISK, Source(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
+    problems = archive.check.problems + archive.unreachable
     code = 0
     try:
         plan_restore(make_env(DISK), request(LATEST, cluster, restored_to))
     except NeumannError as error:
         code = error.exit_code
-    assert exit_code_of(wrong) == code, wrong
-    return wrong
+    assert exit_code_of(problems) == code, problems
+    return problems
 
 
-def test_a_whole_repository_has_nothing_wrong(cluster: Cluster, tmp_path: Path) -> None:
+def test_an_intact_repository_has_no_problems(cluster: Cluster, tmp_path: Path) -> None:
     assert wrong_in(cluster, restored_to=f"{tmp_path}/r") == []
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_a_hole_between_the_newest_snapshot_and_the_log(cluster: Cluster, tmp_path: Path, count: int) -> None:
+def test_a_gap_between_the_newest_snapshot_and_the_log(cluster: Cluster, tmp_path: Path, count: int) -> None:
     """Bug: only gaps between two files were found. The segments after the only snapshot were gone, and
     wal-verify ended with 0 each night, although nothing later than the snapshot could be restored. The log
     before the snapshot is no gap: retention deletes it."""
@@ -135,5 +135,5 @@ def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
     second.snapshot(snapshots)
     for path in segment_files(cluster.archive)[:6]:
         path.unlink()
-    found = survey(DISK, Source(cluster.archive, snapshots))
-    assert found.check.problems + found.unreachable == []
+    archive = survey(DISK, Source(cluster.archive, snapshots))
+    assert archive.check.problems + archive.unreachable == []

@@ -1,4 +1,4 @@
-"""The swap at every crash point: the directory holds the whole old state or the whole new one.
+"""The swap at every crash point: the directory holds the complete old state or the complete new one.
 
 What is in aside/ is listed, deleted only by its id, and taken back as a whole or not at all.
 """
@@ -39,14 +39,14 @@ def put(disk: Disk, root: str, files: dict[str, bytes]) -> None:
 
 
 def tree(disk: Disk, root: str) -> dict[str, bytes]:
-    found: dict[str, bytes] = {}
+    files: dict[str, bytes] = {}
     for name in disk.list(root):
         path = f"{root}/{name}"
         if disk.stat(path).is_directory:
-            found |= {f"{name}/{below}": data for below, data in tree(disk, path).items()}
+            files |= {f"{name}/{below}": data for below, data in tree(disk, path).items()}
         else:
-            found[name] = read_file(disk, path)
-    return found
+            files[name] = read_file(disk, path)
+    return files
 
 
 def state_of(disk: Disk, root: str) -> dict[str, bytes]:
@@ -210,7 +210,7 @@ def test_a_return_undoes_a_restore_and_can_itself_be_undone() -> None:
     assert state_of(disk, ROOT) == NEW
 
 
-def test_a_return_to_an_empty_place_sets_nothing_aside() -> None:
+def test_a_return_to_an_empty_directory_sets_nothing_aside() -> None:
     disk = prepared()
     old_id = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
     assert swap.return_aside(disk, ROOT, old_id, NOW) == ""

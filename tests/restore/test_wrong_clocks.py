@@ -1,11 +1,11 @@
-"""A restore to a moment gives what clients saw then, or refuses, however wrong the clocks were."""
+"""A restore to a point in time gives what clients saw then, or refuses, however wrong the clocks were."""
 
 from __future__ import annotations
 
 import pytest
 
 from neumann.restore import plan
-from tests.restore.wrong_clocks import KINDS, WrongAnswer, run_clocks
+from tests.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -18,5 +18,5 @@ def test_fixed_seeds(kind: str) -> None:
 def test_it_bites(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a restore to the present left out all writes since a clock was ahead, and ended with 0."""
     monkeypatch.setattr(plan, "refuse_unreliable_time", lambda *_: None)
-    with pytest.raises(WrongAnswer, match=r"is missing|is there"):
+    with pytest.raises(WrongResult, match=r"is missing|is there"):
         run_clocks(2, "one node")

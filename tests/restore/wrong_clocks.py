@@ -1,4 +1,4 @@
-"""Restores to moments that people name, of clusters whose clocks were wrong: a part of scripts/campaign pitr.
+"""Restores to points in time, of clusters whose clocks were wrong: a part of scripts/campaign pitr.
 
 Simulated nodes write and archive while their clocks are set ahead, behind and right again, over restarts too.
 Clients note each write with true time. Each target is what a right clock showed. A restore must give what
@@ -42,12 +42,12 @@ class Write(NamedTuple):
     acknowledged_ns: int | None
 
 
-class WrongAnswer(AssertionError):
+class WrongResult(AssertionError):
     """A restore gave other rows, or another exit code, than it should."""
 
 
 def run_clocks(seed: int, kind: str, targets: int = TARGETS) -> Counter[str]:
-    """One cluster and its targets. Returns the counts. WrongAnswer names what repeats it."""
+    """One cluster and its targets. Returns the counts. WrongResult names what repeats it."""
     counted: Counter[str] = Counter()
     with World(f"clocks {seed}", node_count=KINDS[kind], configure=_archived) as world:
         run = _Run(world, kind)
@@ -55,7 +55,7 @@ def run_clocks(seed: int, kind: str, targets: int = TARGETS) -> Counter[str]:
         random = world.random("targets")
         for number in range(targets):
             at_ns = random.randrange(run.writes[0].begun_ns, run.writes[-1].begun_ns)
-            counted[run.ask(at_ns, number)] += 1
+            counted[run.check_restore(at_ns, number)] += 1
     counted["moments"] += targets
     return counted
 
@@ -80,7 +80,7 @@ class _Run:
     async def script(self) -> None:
         for machine in self.world.machines:
             machine.clock.set_right()
-        # Until its time service has an answer. The first node's clock decides when it begins the cluster.
+        # Until its time service responds. The first node's clock decides when it begins the cluster.
         late = self.world.machines[-1].clock
         if self.random.random() < 0.4:
             late.skew_ns = self._error_ns()
@@ -133,8 +133,8 @@ class _Run:
         if restarts:
             await self.world.start(machine)
 
-    def ask(self, at_ns: int, number: int) -> str:
-        """Restore to that moment and compare; how it ended."""
+    def check_restore(self, at_ns: int, number: int) -> str:
+        """Restore to that time, compare, and return the outcome."""
         disk, root = self.world.shared, f"/restored-{number}"
         target = parse_target(until=time_text(at_ns, 3))
         request = Request(target, root, "n1", "h1:7878", wal_dir=ARCHIVE, as_new_cluster=True)
@@ -143,7 +143,7 @@ class _Run:
             asyncio.run(restore(env, plan_restore(env, request)))
         except BeyondArchive as error:
             if self.kind == "one clock of three":
-                raise WrongAnswer(f"{target.text}: a majority's clocks were right, and {error}") from error
+                raise WrongResult(f"{target.text}: a majority's clocks were right, and {error}") from error
             return "moments refused"
         keys = {key for _, key in rows_in(disk, root)}
         for write in self.writes:
@@ -151,5 +151,5 @@ class _Run:
             was_later = write.begun_ns > at_ns + TIME_ERROR_MAX_NS
             if (was_there and write.key not in keys) or (was_later and write.key in keys):
                 what = "is missing" if was_there else "is there"
-                raise WrongAnswer(f"{target.text}: {write} {what}")
+                raise WrongResult(f"{target.text}: {write} {what}")
         return "moments reached"

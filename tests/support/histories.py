@@ -63,19 +63,19 @@ class FixedClock:
 
 
 class Peers:
-    """The network of a recovery: peers that answer `who`, or nobody."""
+    """The network of a recovery: peers that respond to `who`, if any."""
 
-    def __init__(self, answers: dict[str, dict[str, object]] | None = None) -> None:
-        self.answers = answers or {}
+    def __init__(self, replies: dict[str, dict[str, object]] | None = None) -> None:
+        self.replies = replies or {}
 
     def send(self, address: str, payload: bytes) -> None:
         raise AssertionError("a recovery sends no messages")
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> object:
         assert method == "who"
-        if address not in self.answers:
+        if address not in self.replies:
             raise Unavailable(f"{address} can't be reached")
-        return self.answers[address]
+        return self.replies[address]
 
     def bind(self, handler: object) -> None:
         raise AssertionError
@@ -112,7 +112,7 @@ class Frame:
 
 @dataclass
 class Cluster:
-    """A cluster of one node. `frames` is the truth of its whole line of history up to now."""
+    """A cluster of one node. `frames` is the truth of its lineage up to now."""
 
     disk: Disk
     root: str
@@ -129,7 +129,7 @@ class Cluster:
     term: int = 1
     archived: set[str] = field(default_factory=set)
     session: int = 0
-    answers: list[tuple[int, int, int]] = field(default_factory=list)
+    replies: list[tuple[int, int, int]] = field(default_factory=list)
     sent: list[bytes] = field(default_factory=list)
 
     @classmethod
@@ -204,7 +204,7 @@ class Cluster:
         self.frames.append(written)
         return written
 
-    def say(self, entry: special.Special) -> Frame:
+    def write_special(self, entry: special.Special) -> Frame:
         """Write a special entry."""
         kind, body = special.encode(entry)
         return self.write(kind, [body])
@@ -227,22 +227,22 @@ class Cluster:
         return self.write(Kind.DATA, [command_format.encode_put("t", key, packed)], [dict(self.rows)])
 
     def pause(self) -> None:
-        self.say(special.Pause("test", self.now_ns, ""))
+        self.write_special(special.Pause("test", self.now_ns, ""))
         self.paused = True
 
     def resume(self) -> None:
-        self.say(special.Resume("asked"))
+        self.write_special(special.Resume("asked"))
         self.paused = False
 
     def seal(self, name: str = "") -> Frame:
         """Seal the segment and archive it."""
-        written = self.say(special.Marker(seal=True, name=name))
+        written = self.write_special(special.Marker(seal=True, name=name))
         self.copy_archive()
         return written
 
     def snapshot(self, backup: str = "") -> Manifest:
         """Publish a snapshot at a marker. With `backup`, copy it there as rsync would."""
-        written = self.say(special.Marker(seal=True, snapshot=True, publish=special.Publish.ASKED))
+        written = self.write_special(special.Marker(seal=True, snapshot=True, publish=special.Publish.ASKED))
         self.copy_archive()
         last = self.log.last
         rows = {
@@ -286,7 +286,7 @@ class Cluster:
             elif dice < 0.91:
                 (self.resume if self.paused else self.pause)()
             elif dice < 0.94:
-                self.say(Configuration(self.manifest.configuration.members))
+                self.write_special(Configuration(self.manifest.configuration.members))
             elif dice < 0.97:
                 self.fail_over()
             elif not self.paused:
@@ -296,12 +296,12 @@ class Cluster:
         """Another leader with another clock."""
         self.term += 1
         self.skew_ns = self.rng.choice(SKEWS_NS)
-        self.say(special.Noop())
+        self.write_special(special.Noop())
 
     def sessions(self) -> tuple[SessionRecord, ...]:
         """The one client session of this timeline, if it is open."""
-        kept = tuple(self.answers[-SESSION_SERIALS_MAX:])
-        return (SessionRecord(self.session, len(self.answers), kept),) if self.session else ()
+        kept = tuple(self.replies[-SESSION_SERIALS_MAX:])
+        return (SessionRecord(self.session, len(self.replies), kept),) if self.session else ()
 
     def _command(self, index: int) -> bytes:
         """A random command, sometimes in a session, or a repeated one of the session that changes nothing."""
@@ -313,10 +313,10 @@ class Cluster:
             return self._random_command(index)
         if self.sent and rng.random() < 0.3:
             return rng.choice(self.sent[-100:])
-        serial, before = len(self.answers) + 1, dict(self.rows)
+        serial, before = len(self.replies) + 1, dict(self.rows)
         plain = self._random_command(index)
         is_refused = command_format.decode(plain)[3] is not None and self.rows == before
-        self.answers.append((serial, index, 3 if self.paused else int(is_refused)))
+        self.replies.append((serial, index, 3 if self.paused else int(is_refused)))
         self.sent.append(command_format.with_session(plain, self.session, serial))
         return self.sent[-1]
 
@@ -377,11 +377,11 @@ def rows_in(disk: Disk, root: str) -> Rows:
     paths = Paths(root)
     manifest = load_newest(disk, paths.store)
     assert manifest is not None
-    found: Rows = {}
+    rows: Rows = {}
     for row, (value, revision, _) in open_view(disk, paths.store, manifest).scan():
         assert value is not None
-        found[command_format.split_row_key(row)] = (value, revision)
-    return found
+        rows[command_format.split_row_key(row)] = (value, revision)
+    return rows
 
 
 def copy_tree(disk: Disk, source: str, target: str) -> None:

@@ -4,9 +4,9 @@ it in the tests.
 Each seed makes a family of clusters over one archive (branches.py). It plans random targets, restores them,
 and compares every row, or the exit code of the refusal. A refused target must not have created anything.
 Every limit that wal-list prints must be accepted, and one index beyond it must be exit code 3 (R14). A wrong
-answer names the seed that repeats it.
+result names the seed that repeats it.
 
-Each seed also asks a simulated cluster for moments at which its clocks were wrong (wrong_clocks.py).
+Each seed also restores a simulated cluster to times at which its clocks were wrong (wrong_clocks.py).
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
 from neumann.restore.path import survey
 from neumann.restore.plan import Request, plan_restore
-from tests.restore.branches import BEYOND, Branches, Line
-from tests.restore.wrong_clocks import KINDS, WrongAnswer, run_clocks
+from tests.restore.branches import BEYOND, Branch, Branches
+from tests.restore.wrong_clocks import KINDS, WrongResult, run_clocks
 from tests.support.histories import make_env, rows_in
 from tests.support.restores import restore
 
@@ -38,50 +38,50 @@ DISK = RealDisk()
 
 
 def run_seed(seed: int, base: str, targets: int = TARGETS_A_SEED) -> Counter[str]:
-    """Test one family with `targets` questions. Returns the counts. WrongAnswer names the question."""
+    """Test one family with `targets` targets. Returns the counts. WrongResult names the target."""
     counted: Counter[str] = Counter()
-    world = Branches(DISK, base, seed)
-    for number in range(world.random.randrange(5)):
-        _fork(world, f"{base}/child-{number}", counted)
-    if world.random.random() < 0.4 and world.retain():
+    family = Branches(DISK, base, seed)
+    for number in range(family.random.randrange(5)):
+        _fork(family, f"{base}/child-{number}", counted)
+    if family.random.random() < 0.4 and family.retain():
         counted["retentions"] += 1
     for _ in range(targets):
-        _ask(world, *world.question(), counted)
-    for line in world.lines:
-        _check_windows(world, line, counted)
+        _check_target(family, *family.random_target(), counted)
+    for branch in family.branches:
+        _check_windows(family, branch, counted)
     return counted
 
 
-def _handle_ready(request: Request) -> None:
+def _restore(request: Request) -> None:
     env = make_env(DISK)
     asyncio.run(restore(env, plan_restore(env, request)))
 
 
-def _fork(world: Branches, root: str, counted: Counter[str]) -> None:
-    parent, index = world.fork_point()
-    _handle_ready(world.request(Target(TargetKind.INDEX, f"index {index}", index=index), parent.name, root))
+def _fork(family: Branches, root: str, counted: Counter[str]) -> None:
+    parent, index = family.fork_point()
+    _restore(family.request(Target(TargetKind.INDEX, f"index {index}", index=index), parent.name, root))
     rows = rows_in(DISK, root)
     _require(rows == parent.cluster.rows_at(index), f"index {index} on {parent.name}: other rows", counted)
-    world.add_child(parent, index, root, rows)
+    family.add_child(parent, index, root, rows)
     counted["restores"] += 1
-    if world.random.random() < 0.4:
-        world.continue_parent()
-        counted["lines that go on"] += 1
-    if world.random.random() < 0.3:
-        world.end()
+    if family.random.random() < 0.4:
+        family.continue_parent()
+        counted["timelines that continue"] += 1
+    if family.random.random() < 0.3:
+        family.end()
 
 
-def _ask(world: Branches, target: Target, timeline: str, counted: Counter[str]) -> None:
-    expected = world.expected(target, timeline)
-    what = f"{target.text}{' exclusive' * target.exclusive} on {timeline or 'any line'}"
-    to = f"{world.base}/asked"
+def _check_target(family: Branches, target: Target, timeline: str, counted: Counter[str]) -> None:
+    expected = family.expected(target, timeline)
+    what = f"{target.text}{' exclusive' if target.exclusive else ''} on {timeline or 'any timeline'}"
+    to = f"{family.base}/restored"
     counted["targets"] += 1
     try:
-        _handle_ready(world.request(target, timeline, to))
+        _restore(family.request(target, timeline, to))
     except NeumannError as error:
         counted[f"exit {error.exit_code}"] += 1
-        told = f"{what}: exit {error.exit_code} ({error}), and {expected.exit_code} is right"
-        _require(error.exit_code == expected.exit_code, told, counted)
+        mismatch = f"{what}: exit {error.exit_code} ({error}), and {expected.exit_code} is right"
+        _require(error.exit_code == expected.exit_code, mismatch, counted)
         _require(not Path(to).exists(), f"{what}: a refused restore left {to}", counted)
         return
     counted["reached"] += 1
@@ -90,24 +90,26 @@ def _ask(world: Branches, target: Target, timeline: str, counted: Counter[str]) 
     shutil.rmtree(to)
 
 
-def _check_windows(world: Branches, line: Line, counted: Counter[str]) -> None:
+def _check_windows(family: Branches, branch: Branch, counted: Counter[str]) -> None:
     """R14: the next command accepts what is printed as possible."""
-    found = survey(DISK, Source(world.archive, world.backup)).recoverable[line.name]
-    _require(bool(found), f"no window of {line.name}", counted)
-    for window in found:
+    windows = survey(DISK, Source(family.archive, family.backup)).recoverable[branch.name]
+    _require(bool(windows), f"no window of {branch.name}", counted)
+    for window in windows:
         for index in (window.first_index, window.last_index):
-            _require(_plan(world, parse_target(until_index=index), line) == 0, f"{window}: {index}", counted)
+            _require(
+                _plan(family, parse_target(until_index=index), branch) == 0, f"{window}: {index}", counted
+            )
         begin, _, end = str(window).partition(" (")[0].partition(" .. ")
         for text in {begin, end} - {"the beginning"}:
-            _require(_plan(world, parse_target(until=text), line) == 0, f"{window}: {text}", counted)
-    beyond = parse_target(until_index=found[-1].last_index + 1)
-    _require(_plan(world, beyond, line) == BEYOND, f"{found[-1]}: one index beyond", counted)
-    counted["windows"] += len(found)
+            _require(_plan(family, parse_target(until=text), branch) == 0, f"{window}: {text}", counted)
+    beyond = parse_target(until_index=windows[-1].last_index + 1)
+    _require(_plan(family, beyond, branch) == BEYOND, f"{windows[-1]}: one index beyond", counted)
+    counted["windows"] += len(windows)
 
 
-def _plan(world: Branches, target: Target, line: Line) -> int:
+def _plan(family: Branches, target: Target, branch: Branch) -> int:
     try:
-        plan_restore(make_env(DISK), world.request(target, line.name, f"{world.base}/planned"))
+        plan_restore(make_env(DISK), family.request(target, branch.name, f"{family.base}/planned"))
     except NeumannError as error:
         return error.exit_code
     return 0
@@ -115,7 +117,7 @@ def _plan(world: Branches, target: Target, line: Line) -> int:
 
 def _require(holds: bool, what: str, counted: Counter[str]) -> None:
     if not holds:
-        raise WrongAnswer(f"{what} (after {dict(counted)})")
+        raise WrongResult(f"{what} (after {dict(counted)})")
 
 
 def main() -> int:
@@ -136,15 +138,15 @@ def main() -> int:
             try:
                 total += run_seed(seed, base, min(TARGETS_A_SEED, given.targets - total["targets"]))
                 total += run_clocks(seed, list(KINDS)[seed % len(KINDS)])
-            except (WrongAnswer, NeumannError) as error:
+            except (WrongResult, NeumannError) as error:
                 failed += 1
                 total["targets"] += 1
                 print(f"FAILED seed {seed}: {error}")
                 print(f"repeat it with: scripts/campaign pitr --targets 20 --seed {seed}")
         seed, seeds = seed + 1, seeds + 1
     seconds = time.monotonic() - began_s
-    told = ", ".join(f"{count:,} {name}" for name, count in sorted(total.items()))
-    print(f"{seeds} seeds in {seconds:.0f} s, {failed} failed: {told}")
+    counts = ", ".join(f"{count:,} {name}" for name, count in sorted(total.items()))
+    print(f"{seeds} seeds in {seconds:.0f} s, {failed} failed: {counts}")
     if given.json:
         Path(given.json).write_text(json.dumps({"seeds": seeds, "failed": failed, **total}, indent=2))
     return min(failed, 1)

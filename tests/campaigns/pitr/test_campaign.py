@@ -12,7 +12,7 @@ from neumann.archive.targets import Target
 from neumann.archive.timelines import Position, Stretch
 from neumann.restore import path
 from neumann.restore.path import Stop
-from tests.campaigns.pitr.campaign import WrongAnswer, run_seed
+from tests.campaigns.pitr.campaign import WrongResult, run_seed
 
 
 @pytest.mark.parametrize("seed", [3, 8, 21])
@@ -35,33 +35,33 @@ def test_fresh_seeds(tmp_path: Path) -> None:
         "a time is exclusive",
         "an index is one too far",
         "forks are not seen",
-        "a timeline that was left is left for good",
-        "a timeline that has ended goes on",
+        "a timeline that was left is left permanently",
+        "a timeline that has ended continues",
     ],
 )
 def test_it_bites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str) -> None:
-    right = path._stop
+    original = path._stop
 
-    def stop(catalog: object, line: list[Stretch], target: Target) -> Stop:
-        found = right(catalog, line, target)  # type: ignore[arg-type]
-        if planted == "a time is exclusive" and found.time_ns is not None:
-            return found._replace(time_ns=found.time_ns - 1)
-        if planted == "an index is one too far" and found.position is not None:
-            number, index = found.position
-            return found._replace(position=(number, index + 1))
-        return found
+    def stop(catalog: object, stretches: list[Stretch], target: Target) -> Stop:
+        correct = original(catalog, stretches, target)  # type: ignore[arg-type]
+        if planted == "a time is exclusive" and correct.time_ns is not None:
+            return correct._replace(time_ns=correct.time_ns - 1)
+        if planted == "an index is one too far" and correct.position is not None:
+            number, index = correct.position
+            return correct._replace(position=(number, index + 1))
+        return correct
 
-    def position(line: list[Stretch], index: int) -> Position:
-        return max(n for n, stretch in enumerate(line) if stretch.base.index <= index), index
+    def position(stretches: list[Stretch], index: int) -> Position:
+        return max(n for n, stretch in enumerate(stretches) if stretch.base.index <= index), index
 
     monkeypatch.setattr(path, "_stop", stop)
-    if planted == "a timeline that was left is left for good":
+    if planted == "a timeline that was left is left permanently":
         monkeypatch.setattr(timelines, "_rivals", lambda *_: [])
-    if planted == "a timeline that has ended goes on":
+    if planted == "a timeline that has ended continues":
         monkeypatch.setattr(timelines, "ended_ns", lambda *_: None)
     if planted == "forks are not seen":
         monkeypatch.setattr(timelines, "position_of_index", position)
-    with pytest.raises(WrongAnswer):
+    with pytest.raises(WrongResult):
         for seed in range(40):
             (tmp_path / str(seed)).mkdir()
             run_seed(seed, str(tmp_path / str(seed)))

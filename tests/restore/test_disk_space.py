@@ -1,4 +1,4 @@
-"""How much room a restore needs: only for what it copies. Without that room it is refused before it
+"""How much disk space a restore needs: only for what it copies. Without that space it is refused before it
 begins."""
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def needed_bytes(cluster: Cluster, wanted: Request) -> int:
     return needed - SEGMENT_BYTES - plan.path.log_bytes
 
 
-async def test_what_is_linked_needs_no_room(cluster: Cluster) -> None:
+async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
     """Bug: the uncompressed size of all tables had to be free, even of linked ones. A half-full disk could
     not be restored in place, although the dry run had succeeded."""
     wanted = replace(request(LATEST, cluster), snapshot_dir="")
@@ -74,7 +74,7 @@ async def test_what_is_linked_needs_no_room(cluster: Cluster) -> None:
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 
-def test_what_is_copied_needs_the_room_of_its_files(cluster: Cluster, tmp_path: Path) -> None:
+def test_copied_tables_need_their_disk_space(cluster: Cluster, tmp_path: Path) -> None:
     size = table_bytes(cluster)
     assert needed_bytes(cluster, request(LATEST, cluster, f"{tmp_path}/r")) == size
     shutil.rmtree(cluster.paths.snapshots)  # so that the snapshot of the repository is chosen
@@ -86,4 +86,4 @@ def test_what_is_copied_needs_the_room_of_its_files(cluster: Cluster, tmp_path: 
     assert needed_bytes(cluster, delta) == 0
     (table,) = Path(cluster.paths.store).glob("*.table")
     table.write_bytes(table.read_bytes()[:-1] + b"x")
-    assert needed_bytes(cluster, delta) == size, "a damaged one is copied"
+    assert needed_bytes(cluster, delta) == size, "a corrupt one is copied"

@@ -1,4 +1,4 @@
-"""Damaged snapshots: another one leads to the target, or the error names the damage."""
+"""Corrupt snapshots: another one leads to the target, or the error names the corruption."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _flip(table: Path) -> None:
     table.write_bytes(data)
 
 
-def test_a_damaged_snapshot_is_passed_over_and_said(tmp_path: Path) -> None:
+def test_a_corrupt_snapshot_is_skipped_and_reported(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
     _flip(table)
     plan = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
@@ -42,9 +42,9 @@ def test_a_damaged_snapshot_is_passed_over_and_said(tmp_path: Path) -> None:
     assert plan.path.snapshot.kind == "the empty initial state"
 
 
-def test_a_damaged_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
+def test_a_corrupt_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
     """Bug: if nothing else led to the target, a flipped byte of a table was reported as a gap in the log,
-    with that exit code, and without the name of the damaged file."""
+    with that exit code, and without the name of the corrupt file."""
     cluster, table = _backed_up(tmp_path)
     segment_files(cluster.archive)[0].unlink()
     good = table.read_bytes()

@@ -1,4 +1,4 @@
-"""Damaged archives: the error names each damaged file, and no restore ends early."""
+"""Corrupt archives: the error names each corrupt file, and no restore ends early."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def refusal(
     return str(refused.value)
 
 
-def test_a_missing_segment_is_a_gap_for_all_that_lies_behind_it(cluster: Cluster) -> None:
+def test_a_missing_segment_is_a_gap_for_every_later_target(cluster: Cluster) -> None:
     segments = segment_files(cluster.archive)
     segments[1].unlink()
     assert "entries 4..6 are missing" in refusal(cluster, ArchiveGap, 4)
@@ -214,7 +214,7 @@ def test_unknown_files_are_named_and_harmless(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("make", "kind"), [(Path.mkdir, "directory"), (os.mkfifo, "FIFO")])
-def test_what_is_no_file_under_a_segments_name(
+def test_a_special_file_under_a_segments_name(
     cluster: Cluster, make: Callable[[Path], None], kind: str
 ) -> None:
     """Bug: the error was `this machine: Is a directory`, without a path. Opening a FIFO waited for ever."""
@@ -242,8 +242,8 @@ def test_duplicates_under_other_names_count_once(cluster: Cluster) -> None:
     for name in (f"{path.name}.bak", f"copy-of-{path.name}", f"{path.name}.part"):
         shutil.copy(path, path.with_name(name))
     assert plan(cluster).path.cut.index == 12
-    found = check_log(Catalog(DISK, cluster.archive), bodies=True)
-    assert found.problems == [] and [run.files for run in found.ranges] == [4]
+    log = check_log(Catalog(DISK, cluster.archive), bodies=True)
+    assert log.problems == [] and [run.files for run in log.ranges] == [4]
 
 
 def test_reading_changes_nothing_in_an_archive(cluster: Cluster, tmp_path: Path) -> None:
@@ -257,7 +257,7 @@ def test_reading_changes_nothing_in_an_archive(cluster: Cluster, tmp_path: Path)
     assert times == {name: (s.st_mtime_ns, s.st_ctime_ns, s.st_ino) for name, s in after.items()}
 
 
-def test_sources_that_are_none(cluster: Cluster, tmp_path: Path) -> None:
+def test_invalid_sources(cluster: Cluster, tmp_path: Path) -> None:
     Path(cluster.archive).rename(tmp_path / "gone")
     with pytest.raises(NotFound):
         plan(cluster)
@@ -286,10 +286,10 @@ def flipped(path: Path) -> None:
     ("change", "kind"),
     [(flipped, Corrupt), (cut_short, Corrupt), (another_one, Corrupt), (Path.unlink, Unavailable)],
 )
-def test_an_archive_that_changes_behind_the_plan(
+def test_an_archive_that_changes_after_the_plan(
     cluster: Cluster, change: Callable[[Path], object], kind: type[NeumannError]
 ) -> None:
-    """A file is damaged or gone when the real run reads it. The error names it, and nothing in place has
+    """A file is corrupt or gone when the real run reads it. The error names it, and nothing in place has
     changed. Bug: half-written files stayed, so a full disk stayed full."""
     env = make_env(DISK)
     planned = plan_restore(env, replace(in_place(cluster), target=parse_target(until_index=12)))
@@ -358,9 +358,9 @@ class FailingDisk(RealDisk):
     def open(self, path: str, *, write: bool = False, create: bool = False) -> RealFile:
         if self.full and write and "/scratch/" in path:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        found = super().open(path, write=write, create=create)
-        assert isinstance(found, RealFile)
-        return found
+        file = super().open(path, write=write, create=create)
+        assert isinstance(file, RealFile)
+        return file
 
 
 def in_place(cluster: Cluster) -> Request:
@@ -374,7 +374,7 @@ def in_place(cluster: Cluster) -> Request:
     )
 
 
-def test_a_full_data_directory_is_said_and_left_as_it_was(cluster: Cluster) -> None:
+def test_a_full_data_directory_is_reported_and_unchanged(cluster: Cluster) -> None:
     """Bug: the error was `this machine: No space left on device`, without a path, and exit code 1."""
     rows = rows_in(DISK, cluster.root)
     env = make_env(FailingDisk(full=True))
@@ -384,7 +384,7 @@ def test_a_full_data_directory_is_said_and_left_as_it_was(cluster: Cluster) -> N
     assert not list(Path(cluster.root, "scratch").iterdir())
 
 
-def test_a_swap_that_fails_on_its_way_is_finished_by_the_same_command(cluster: Cluster) -> None:
+def test_a_swap_that_fails_midway_is_finished_by_the_same_command(cluster: Cluster) -> None:
     """The clean-up after a failure must keep the new state if the swap has begun."""
     failures = 0
     for renames in range(1, 30):
