@@ -103,12 +103,12 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
 
     try:
         with open_backends() as files:
-            found = recoverable(files, find_source(call, files, ArchiveOptions()), archived_in(report))
+            windows = recoverable(files, find_source(call, files, ArchiveOptions()), archived_in(report))
     except (Unavailable, OSError) as error:
         return {"error": f"cannot read the repository: {error}", "remedy": "run neumann-admin archive-check"}
     except NeumannError as error:
         return {"is_good": False, "error": error.message, "remedy": error.remedy or "run wal-verify"}
-    return {"is_good": True, "windows": [window_json(window) for window in found]}
+    return {"is_good": True, "windows": [window_json(window) for window in windows]}
 
 
 def _rows(report: Status) -> Iterator[tuple[str, str]]:

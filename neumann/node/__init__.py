@@ -7,8 +7,8 @@ startup.py     what a starting node does: a pure decision table
 explain.py     the report of --explain-start
 formation.py   how a node without a vote becomes a member
 rejoin.py      how a member sets its state aside and joins as new
-judgment.py    recovery instructions after a loss of quorum
-guard.py       split-brain detection; fencing.py has the fencing rule
+quorum_loss.py recovery instructions after a loss of quorum
+split_brain.py split-brain detection; fencing.py has the fencing rule
 forwarding.py  forwards requests to the leader
 direct.py      fast paths for a single embedded node
 admin.py       the admin operations, each declared once

@@ -28,7 +28,7 @@ class SnapshotCounts:
         self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
 
     async def ask(self, snapshot_id: str) -> dict[str, Any]:
-        """Rows and content digest, and the member that counted them. `rows` is None while it is at work: ask
+        """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
         again."""
         task = self._asked.get(snapshot_id)
         if task is None:
@@ -60,9 +60,9 @@ class SnapshotCounts:
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
         if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
             raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
-        found = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
+        count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
         node_id = self._host.running_replica().identity.node_id
-        return {"id": snapshot_id, **found, "node_id": node_id}
+        return {"id": snapshot_id, **count, "node_id": node_id}
 
     def close(self) -> None:
         """End all counts."""

@@ -30,14 +30,14 @@ def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> P
     if len(replica.raft.configuration.members) > 1:
         return COLD
     try:
-        found = replica.store.get(row) if may_block else replica.store.peek(row)
+        version = replica.store.get(row) if may_block else replica.store.peek(row)
     except (NeumannError, OSError):  # the ordinary path repairs the file, or reports the error
         return COLD
-    if found is None or found is COLD:
-        return found
-    if found[1] > replica.applier.visible_index:  # another thread must not see a part of a batch
+    if version is None or version is COLD:
+        return version
+    if version[1] > replica.applier.visible_index:  # another thread must not see a part of a batch
         return COLD
-    return found if found[0] is not None else None
+    return version if version[0] is not None else None
 
 
 class Response(Protocol):

@@ -15,16 +15,16 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     env, paths = real_env(tls_of(config.security)), Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
     on_disk = startup.look(env.disk, paths, config.node.id, config.node.advertise)
-    answers = await formation.ask()
+    reports = await formation.probe()
     peers = formation.peers
     decision = startup.decide(
-        on_disk, config.node.id, peers, answers, bootstrap=bootstrap, repo=config.backup.repo
+        on_disk, config.node.id, peers, reports, bootstrap=bootstrap, repo=config.backup.repo
     )
     formation.close()
     await env.net.close()
     lines = [f"here: {_disk_text(on_disk)}"]
     for peer in sorted(peers):
-        lines.append(f"{peer}: {_answer_text(answers[peer]) if peer in answers else 'does not answer'}")
+        lines.append(f"{peer}: {_report_text(reports[peer]) if peer in reports else 'does not answer'}")
     lines.append(f"start: {decision.action} ({decision.reason})")
     if decision.remedy:
         lines.append(f"remedy: {decision.remedy}")
@@ -43,7 +43,7 @@ def _disk_text(on_disk: startup.DiskState) -> str:
     return ", ".join(part for part in parts if part) or "nothing"
 
 
-def _answer_text(answer: startup.PeerReport) -> str:
-    timeline = f" on timeline {answer.history.timeline}" if answer.history else ""
-    leader = f", leader {answer.leader}" if answer.leader else ", no leader"
-    return f"{'has a vote' if answer.vote else 'no vote'}{timeline}{leader}"
+def _report_text(report: startup.PeerReport) -> str:
+    timeline = f" on timeline {report.history.timeline}" if report.history else ""
+    leader = f", leader {report.leader}" if report.leader else ", no leader"
+    return f"{'has a vote' if report.vote else 'no vote'}{timeline}{leader}"

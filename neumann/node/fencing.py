@@ -32,14 +32,14 @@ LIMIT_ROUNDS = 10
 """So many rounds, one a second, a higher timeline waits for the judgment of a lower one."""
 
 BESIDE = "line.beside"
-"""The RPC by which the leader of a lower timeline says that it keeps running, and a follower that it
+"""The RPC by which the leader of a lower timeline reports that it keeps running, and a follower that it
 has run until now."""
 CLOCKS_APART_NS = 1_000_000_000
 """The clocks of two nodes may differ by so much."""
 
 
 class PeerTimeline(NamedTuple):
-    """Another timeline that a peer serves, and which peer said so."""
+    """Another timeline that a peer serves, and which peer reported it."""
 
     timeline: Timeline
     history: History
@@ -47,7 +47,7 @@ class PeerTimeline(NamedTuple):
 
 
 class Meeting(NamedTuple):
-    """A higher timeline and the lower one that it met. `rounds`: how often the lower one has answered.
+    """A higher timeline and the lower one that it met. `rounds`: how often the lower one has responded.
     `silent`: how many rounds have passed since. A link that flaps thus ends no meeting."""
 
     lower: PeerTimeline
@@ -56,7 +56,7 @@ class Meeting(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the higher timeline is about to end. It says so to its peers."""
+        """Whether the higher timeline is about to end. It reports that to its peers."""
         return self.rounds >= LIMIT_ROUNDS
 
     @property
@@ -65,26 +65,26 @@ class Meeting(NamedTuple):
         return self.rounds > LIMIT_ROUNDS and not self.silent
 
 
-def other_timelines(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
+def other_timelines(own: History, reports: Mapping[str, PeerReport]) -> list[PeerTimeline]:
     """The other timelines of this cluster that are led, and have not ended."""
-    over = _ended(answers)
-    return [line for line in led_beside(own, answers) if line.timeline not in over]
+    over = _ended(reports)
+    return [other for other in led_beside(own, reports) if other.timeline not in over]
 
 
-def led_beside(own: History, answers: Mapping[str, PeerReport]) -> list[PeerTimeline]:
-    """The other timelines of this cluster that are led, also if they say that they have ended."""
+def led_beside(own: History, reports: Mapping[str, PeerReport]) -> list[PeerTimeline]:
+    """The other timelines of this cluster that are led, also if they report that they have ended."""
     return [
-        PeerTimeline(answer.history.timeline, answer.history, answer.node_id)
-        for _, answer in sorted(answers.items())
-        if answer.leader
-        and answer.history is not None
-        and answer.history.cluster_id == own.cluster_id
-        and answer.history.timeline != own.timeline
+        PeerTimeline(report.history.timeline, report.history, report.node_id)
+        for _, report in sorted(reports.items())
+        if report.leader
+        and report.history is not None
+        and report.history.cluster_id == own.cluster_id
+        and report.history.timeline != own.timeline
     ]
 
 
-def _ended(answers: Mapping[str, PeerReport]) -> set[Timeline]:
-    return {a.history.timeline for a in answers.values() if a.ended and a.history is not None}
+def _ended(reports: Mapping[str, PeerReport]) -> set[Timeline]:
+    return {a.history.timeline for a in reports.values() if a.ended and a.history is not None}
 
 
 def winner(own: History, gaps: Sequence[TermGap], others: Iterable[PeerTimeline]) -> PeerTimeline | None:
@@ -106,15 +106,15 @@ def was_inactive(gaps: Sequence[TermGap], at_ns: int) -> bool:
     return any(gap.last_ns - CLOCKS_APART_NS <= at_ns <= gap.first_ns + CLOCKS_APART_NS for gap in gaps)
 
 
-def meet(own: History, answers: Mapping[str, PeerReport], before: Meeting | None) -> Meeting | None:
-    """What one more round of answers makes of a meeting with a lower timeline. None: no lower timeline is
-    served, or none has answered for long."""
+def meet(own: History, reports: Mapping[str, PeerReport], before: Meeting | None) -> Meeting | None:
+    """The meeting with a lower timeline after one more round of reports. None: no lower timeline is
+    served, or none has responded for long."""
     lower = min(
-        (line for line in other_timelines(own, answers) if line.timeline < own.timeline), default=None
+        (other for other in other_timelines(own, reports) if other.timeline < own.timeline), default=None
     )
     if lower is not None:
         return Meeting(lower, before.rounds + 1 if before is not None else 1)
-    if before is None or before.lower.timeline in _ended(answers) or before.silent >= LIMIT_ROUNDS:
+    if before is None or before.lower.timeline in _ended(reports) or before.silent >= LIMIT_ROUNDS:
         return None
     return before._replace(silent=before.silent + 1)
 

@@ -1,4 +1,4 @@
-"""How a node without a vote becomes a member: it asks the peers, and forms a cluster, adopts data or joins.
+"""How a node without a vote becomes a member: it probes the peers, and forms a cluster, adopts data or joins.
 
 node/startup.py decides which of them; this module only carries it out. It writes the vote record last, so a
 crash on the way leaves a node without a vote.
@@ -28,7 +28,7 @@ from neumann.snapshot import install
 
 log = logging.getLogger(__name__)
 
-_ASK_TIMEOUT_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 _CORRUPT_THERE = (
     f"to repair it from another node: {admin_command('verify-checksums', '--admin', 'URL')}, "
     "with the URL of {leader}; "
@@ -39,7 +39,7 @@ _ANNOUNCE_TIMEOUT_S = 10.0
 
 
 class Formation:
-    """The steps of a node that has no running replica. It also answers the peers that ask `who`."""
+    """The steps of a node that has no running replica. It also responds to the `who` probes of peers."""
 
     def __init__(self, env: Env, config: Config, paths: Paths, start_number: int) -> None:
         self._env = env
@@ -60,38 +60,38 @@ class Formation:
         own = self._config.node
         return {node_id: address for node_id, address in own.peers.items() if node_id != own.id}
 
-    # --- asking and answering --------------------------------------------------------------------
+    # --- probes and reports ----------------------------------------------------------------------
 
-    async def ask(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
-        """Ask all configured peers, or `some`. Only those that answer in time are in the result."""
+    async def probe(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
+        """Probe all configured peers, or `some`. Only those that respond in time are in the result."""
         peers = self.peers if some is None else some
-        answers = await asyncio.gather(*(self._ask_one(n, a) for n, a in sorted(peers.items())))
-        return {node_id: answer for node_id, answer in zip(sorted(peers), answers, strict=True) if answer}
+        reports = await asyncio.gather(*(self._probe_one(n, a) for n, a in sorted(peers.items())))
+        return {node_id: report for node_id, report in zip(sorted(peers), reports, strict=True) if report}
 
     async def probe_after_wait(self) -> dict[str, PeerReport]:
-        """As `ask`, after a wait. A leader counts a member as up for a second after its last message. After
+        """As `probe`, after a wait. A leader counts a member as up for a second after its last message. After
         the wait, a member that was already silent at this call no longer counts in `spares`."""
         await asyncio.sleep(_LAST_HEARD_S)
-        return await self.ask()
+        return await self.probe()
 
-    async def _ask_one(self, node_id: str, address: str) -> PeerReport | None:
+    async def _probe_one(self, node_id: str, address: str) -> PeerReport | None:
         try:
-            said = await self._env.net.call(address, "who", [], _ASK_TIMEOUT_S)
-            answer = _read_answer(said, self._config.node.id)
+            response = await self._env.net.call(address, "who", [], _PROBE_TIMEOUT_S)
+            report = _parse_report(response, self._config.node.id)
         except NeumannError:
             return None
         except (LookupError, TypeError, ValueError) as error:
             log.warning("%s at %s sent an invalid response: %r", node_id, address, error)
             return None
-        if answer.node_id != node_id:
-            log.warning("%s responds where %s is configured (%s)", answer.node_id, node_id, address)
+        if report.node_id != node_id:
+            log.warning("%s responds where %s is configured (%s)", report.node_id, node_id, address)
             return None
-        return answer
+        return report
 
     def who(
         self, on_disk: DiskState, replica: Replica | None, *, serves: bool, is_ending: bool
     ) -> dict[str, Any]:
-        """This node's answer to `who`."""
+        """This node's response to `who`."""
         own = self._config.node
         leader = replica.raft.leader if replica is not None and replica.failure is None else ""
         history = replica.manifest.history if replica is not None else on_disk.history
@@ -116,8 +116,8 @@ class Formation:
             "data_dir": self._paths.root,
             "log_end": [replica.raft.last.term, replica.raft.last.index] if replica else [*on_disk.end],
             "votes": replica.raft.floor == (0, 0) if replica is not None else on_disk.votes,
-            "whole": on_disk.whole,
-            "given_up": _given_up_said(on_disk.given_up) if replica is None else None,
+            "whole": on_disk.intact,
+            "given_up": _given_up_to_wire(on_disk.given_up) if replica is None else None,
             "log_alone": replica is None and on_disk.log_alone,
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
         }
@@ -194,16 +194,18 @@ class Formation:
     async def _announce(self, leader: PeerReport) -> int:
         """Get into the leader's configuration, and return the leader's term."""
         own = self._config.node
-        asked: list[object] = [own.id, self._storage_id, own.advertise]
+        params: list[object] = [own.id, self._storage_id, own.advertise]
         try:
-            said = await self._env.net.call(leader.leader_address, "announce", asked, _ANNOUNCE_TIMEOUT_S)
+            response = await self._env.net.call(
+                leader.leader_address, "announce", params, _ANNOUNCE_TIMEOUT_S
+            )
         except NeumannError as error:
             raise Unavailable(f"{leader.leader} could not add this node: {error}") from error
-        match said:
+        match response:
             case {"accepted": True, "term": int() as term}:
                 return term
             case {"accepted": False, "text": str() as text}:
-                remedy = str(said.get("remedy", ""))
+                remedy = str(response.get("remedy", ""))
                 raise Unavailable(f"{leader.leader} refuses to add this node: {text}", remedy=remedy)
         raise Unavailable(f"{leader.leader} sent an invalid response to announce")
 
@@ -251,51 +253,51 @@ class Formation:
 
 
 async def remedy_elsewhere(env: Env, config: Config) -> str:
-    """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them answers."""
+    """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them responds."""
     formation = Formation(env, config, Paths(config.node.data_dir), 0)
     try:
-        return startup.remedy_elsewhere(formation.peers, await formation.ask(), config.backup.repo)
+        return startup.remedy_elsewhere(formation.peers, await formation.probe(), config.backup.repo)
     finally:
         formation.close()
 
 
-def _read_answer(said: Mapping[str, Any], own_id: str) -> PeerReport:
-    data = said["data"]
-    members_index, members = said["members"] or (0, ())
+def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
+    data = response["data"]
+    members_index, members = response["members"] or (0, ())
     return PeerReport(
-        node_id=str(said["node_id"]),
-        start_number=int(said["start"]),
-        vote=bool(said["vote"]),
-        history=_history(said["history"]),
-        leader=str(said["leader"]),
-        leader_address=str(said["leader_address"]),
-        serves=bool(said["serves"]),
-        sole_voter=bool(said["sole_voter"]),
-        lists_us=own_id in said["peers"] or own_id in members,
+        node_id=str(response["node_id"]),
+        start_number=int(response["start"]),
+        vote=bool(response["vote"]),
+        history=_history(response["history"]),
+        leader=str(response["leader"]),
+        leader_address=str(response["leader_address"]),
+        serves=bool(response["serves"]),
+        sole_voter=bool(response["sole_voter"]),
+        lists_us=own_id in response["peers"] or own_id in members,
         data=Data(Timeline.parse(data[0]), int(data[1]), bytes(data[2]), int(data[3])) if data else None,
-        peers=frozenset(str(peer) for peer in said["peers"]),
+        peers=frozenset(str(peer) for peer in response["peers"]),
         members=frozenset(str(replica) for replica in members),
         members_index=int(members_index),
-        spares=frozenset(str(spare) for spare in said["spares"]),
-        data_dir=str(said.get("data_dir", "")),
-        end=(int(said["log_end"][0]), int(said["log_end"][1])) if "log_end" in said else (0, 0),
-        votes=bool(said.get("votes", said["vote"])),
-        whole=said.get("whole") is not False,
-        given_up=_given_up(said.get("given_up")),
-        ended=said.get("ended") is True,
-        log_alone=said.get("log_alone") is True,
+        spares=frozenset(str(spare) for spare in response["spares"]),
+        data_dir=str(response.get("data_dir", "")),
+        end=(int(response["log_end"][0]), int(response["log_end"][1])) if "log_end" in response else (0, 0),
+        votes=bool(response.get("votes", response["vote"])),
+        intact=response.get("whole") is not False,
+        given_up=_given_up(response.get("given_up")),
+        ended=response.get("ended") is True,
+        log_alone=response.get("log_alone") is True,
     )
 
 
-def _given_up_said(old: GivenUp | None) -> list[Any] | None:
+def _given_up_to_wire(old: GivenUp | None) -> list[Any] | None:
     return [old.id, history_format.encode(old.history), [*old.end]] if old is not None else None
 
 
-def _given_up(said: Sequence[Any] | None) -> GivenUp | None:
-    if not said:
+def _given_up(response: Sequence[Any] | None) -> GivenUp | None:
+    if not response:
         return None
-    history = history_format.decode(said[1], "the peer's history")
-    return GivenUp(str(said[0]), history, (int(said[2][0]), int(said[2][1])))
+    history = history_format.decode(response[1], "the peer's history")
+    return GivenUp(str(response[0]), history, (int(response[2][0]), int(response[2][1])))
 
 
 def _history(data: bytes) -> History | None:

@@ -73,19 +73,19 @@ class LeaderCalls:
                 if refused is not None:
                     raise refused
                 raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
-            await self._look_again(deadline_s)
+            await self._next_check(deadline_s)
             now_s = loop.time()
 
-    def _look_again(self, deadline_s: float) -> asyncio.Future[None]:
+    def _next_check(self, deadline_s: float) -> asyncio.Future[None]:
         """Done when another attempt may succeed, or at the deadline."""
         loop = asyncio.get_running_loop()
         if not self._waiting:
-            loop.call_later(LEADER_CHECK_S, self._look)
+            loop.call_later(LEADER_CHECK_S, self._check)
         waiter: asyncio.Future[None] = loop.create_future()
         self._waiting.append((deadline_s, waiter))
         return waiter
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         loop = asyncio.get_running_loop()
         now_s, is_worth_it = loop.time(), self._is_worth_a_try()
         waiting, self._waiting = self._waiting, []
@@ -97,7 +97,7 @@ class LeaderCalls:
             else:
                 self._waiting.append((deadline_s, waiter))
         if self._waiting:
-            loop.call_later(LEADER_CHECK_S, self._look)
+            loop.call_later(LEADER_CHECK_S, self._check)
 
     def _is_worth_a_try(self) -> bool:
         """A leader is known, or this node has stopped running and the operation has to fail."""
@@ -121,18 +121,18 @@ class ForwardedWrites:
         self._bytes = 0
 
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
-        """Answer each id exactly once, through the sink."""
+        """Respond to each id exactly once, through the sink."""
         for call_id, raw in zip(ids, commands, strict=True):
             try:
                 cost = self._take(len(raw))
             except BackPressure as refused:
                 sink.failed((call_id,), refused)
             else:
-                self._host.spawn(self._answer(sink, call_id, raw, cost))
+                self._host.spawn(self._respond(sink, call_id, raw, cost))
         sink.flush()
 
     async def write(self, raw: bytes, timeout_s: float) -> tuple[int, int]:
-        """See Node.write. A write on the leader itself does not count here."""
+        """A write on the leader itself does not count here."""
         replica = self._host.replica
         if replica is not None and replica.raft.role == "leader":
             return await self._commit(raw, timeout_s)
@@ -152,7 +152,7 @@ class ForwardedWrites:
         self._bytes += cost
         return cost
 
-    async def _answer(self, sink: Sink, call_id: int, raw: bytes, cost: int) -> None:
+    async def _respond(self, sink: Sink, call_id: int, raw: bytes, cost: int) -> None:
         try:
             index, outcome = await self._commit(raw, REQUEST_TIMEOUT_S)
             sink.wrote((call_id,), index, (outcome,))
@@ -166,16 +166,16 @@ class ForwardedWrites:
         here = partial(_commit_here, raw, asyncio.get_running_loop().time() + timeout_s)
         wait_s = min(LEADER_WAIT_S, timeout_s)
         try:
-            answer = await self._leader_calls.run(here, FORWARDED_WRITE, [raw], timeout_s, wait_s)
+            response = await self._leader_calls.run(here, FORWARDED_WRITE, [raw], timeout_s, wait_s)
         except TimeoutError:
             raise OutcomeUnknown(f"no response within {timeout_s:g} s", remedy=_REMEDY) from None
         except OutcomeUnknown as error:
             error.remedy = error.remedy or _REMEDY
             raise
-        match answer:
+        match response:
             case (int() as index, int() as outcome):
                 return index, outcome
-        raise OutcomeUnknown(f"invalid response from the leader to a write: {answer!r:.80}", remedy=_REMEDY)
+        raise OutcomeUnknown(f"invalid response from the leader to a write: {response!r:.80}", remedy=_REMEDY)
 
 
 async def _commit_here(raw: bytes, ends_s: float, replica: Replica) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """`Host`: what happens in a data directory, from waiting for a cluster to running as a member.
 
 `start` locks the directory and finishes an interrupted restore. If the node may run, it opens a replica.
-Otherwise it waits, and asks the peers until it may run, form a cluster, adopt its data or join.
+Otherwise it waits, and probes the peers until it may run, form a cluster, adopt its data or join.
 node/startup.py decides that. While a node waits, it serves nothing, and `decision` has the reason.
 
 A replica is always opened from the disk. An install therefore closes it, puts the new state in place and
@@ -66,8 +66,8 @@ from neumann.snapshot import install
 
 log = logging.getLogger(__name__)
 
-_ASK_AGAIN_S = 0.25
-_LOOK_AGAIN_S = 5.0
+_PROBE_INTERVAL_S = 0.25
+_REPOSITORY_RETRY_S = 5.0
 _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _INSTALL_AGAIN_S = 1.0
 _AUDIT_S = 60.0
@@ -77,7 +77,7 @@ _DIRECTORY_S = 0.5
 _DIRECTORY_OVERDUE_NS = 1_500_000_000
 _UNLED_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
-_MAKE_ROOM = "free disk space; the node resumes automatically"
+_FREE_SPACE = "free disk space; the node resumes automatically"
 _REJOIN_AGAIN = "free disk space; the node then joins as new, or runs as before: if it does, rejoin again"
 
 
@@ -105,10 +105,10 @@ class Host:
         self._is_guarding = False
         self._is_asking = False
         self._was_full = False
-        self._retry_s = _ASK_AGAIN_S
+        self._retry_s = _PROBE_INTERVAL_S
         self._acting = asyncio.Lock()
         self._is_stopped = False
-        self._answers: dict[str, PeerReport] = {}
+        self._reports: dict[str, PeerReport] = {}
         self._is_led = True
         self._check_at_ns = 0
 
@@ -171,32 +171,32 @@ class Host:
         return on_disk
 
     async def _begin(self) -> None:
-        """Decide for the first time. Only if the node has to wait does it ask again, in the background."""
+        """Decide for the first time. Only if the node has to wait does it probe again, in the background."""
         peers = self.formation.peers
-        answers = await self.formation.ask() if peers else {}
+        reports = await self.formation.probe() if peers else {}
         try:
-            again = await self._act(answers)
+            again = await self._act(reports)
         except (Unavailable, OutcomeUnknown) as error:
             log.info("not a member yet: %s", error)
             again = True
         if again:
-            self._begin_asking()
+            self._start_probing()
 
-    def _begin_asking(self) -> None:
+    def _start_probing(self) -> None:
         if not self._is_asking:
             self._is_asking = True
-            self.spawn(self._ask_until_running())
+            self.spawn(self._probe_until_running())
 
-    async def _ask_until_running(self) -> None:
-        """Ask the peers and act on their answers, until a replica runs or asking can't help."""
+    async def _probe_until_running(self) -> None:
+        """Probe the peers and act on their reports, until a replica runs or probing can't help."""
         again = True
         try:
             while again and not self._is_stopped:
                 await asyncio.sleep(self._retry_s)
                 try:
-                    answers = await self.formation.ask()
+                    reports = await self.formation.probe()
                     async with self._acting:
-                        again = self.replica is None and await self._act(answers)
+                        again = self.replica is None and await self._act(reports)
                 except (Unavailable, OutcomeUnknown) as error:
                     self.decision = self.decision._replace(reason=error.message, remedy=error.remedy)
                     log.info("not a member yet: %s", error)
@@ -207,15 +207,15 @@ class Host:
         finally:
             self._is_asking = False
 
-    async def _act(self, answers: dict[str, PeerReport]) -> bool:
-        """Decide and carry it out. True if the peers have to be asked again. A full disk makes the node
+    async def _act(self, reports: dict[str, PeerReport]) -> bool:
+        """Decide and carry it out. True if the peers have to be probed again. A full disk makes the node
         wait."""
-        self._retry_s = _ASK_AGAIN_S
+        self._retry_s = _PROBE_INTERVAL_S
         try:
             if self._was_full:
                 self.on_disk = await self.io_thread.run(self._finish_and_look)
                 self._was_full = False
-            return await self._handle_ready(answers)
+            return await self._handle_ready(reports)
         except (DiskFull, OSError) as error:
             if not is_full(error):
                 raise
@@ -226,17 +226,17 @@ class Host:
         """Wait, and remember that a step may be half done. It is finished or undone before the next
         decision."""
         self._was_full, self._retry_s = True, _OPEN_AGAIN_S
-        decision = Decision(Action.WAIT, f"{self.paths.root}: not enough disk space: {error}", _MAKE_ROOM)
+        decision = Decision(Action.WAIT, f"{self.paths.root}: not enough disk space: {error}", _FREE_SPACE)
         if decision != self.decision:
             log.error("%s; %s", decision.reason, decision.remedy)
         self.decision = decision
 
-    async def _handle_ready(self, answers: dict[str, PeerReport]) -> bool:
-        on_disk, self._answers = self.on_disk, answers
-        self._check_state(is_led=any(answer.leader for answer in answers.values()))
-        decision = self._decide(answers, on_disk)
-        if decision.action is Action.FORM and (found := await self.io_thread.run(self._find_backups)):
-            decision, self._retry_s = found, _LOOK_AGAIN_S
+    async def _handle_ready(self, reports: dict[str, PeerReport]) -> bool:
+        on_disk, self._reports = self.on_disk, reports
+        self._check_state(is_led=any(report.leader for report in reports.values()))
+        decision = self._decide(reports, on_disk)
+        if decision.action is Action.FORM and (waiting := await self.io_thread.run(self._find_backups)):
+            decision, self._retry_s = waiting, _REPOSITORY_RETRY_S
         if decision != self.decision:
             log.info("%s: %s", decision.action, decision.reason)
         self.decision = decision
@@ -264,34 +264,34 @@ class Host:
     def _find_backups(self) -> Decision | None:
         """Whether `[backup] protect` names a repository that has backups already. Then all disks were lost,
         and an empty cluster would begin where the old one has to come back."""
-        place = self.config.backup.protect
-        if not place:
+        repo = self.config.backup.protect
+        if not repo:
             return None
         try:
-            roots = place, f"{place}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
+            roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
             paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
             if not any(map(self.env.backends.list, paths)):
                 return None
         except (Unavailable, OSError) as error:
-            reason = f"{place} may have backups, and can't be read: {error}"
-            return Decision(Action.WAIT, reason, f"restore access to {place}, or correct protect")
+            reason = f"{repo} may have backups, and can't be read: {error}"
+            return Decision(Action.WAIT, reason, f"restore access to {repo}, or correct protect")
         return Decision(
             Action.WAIT,
-            f"no node has data, and {place} has backups of a cluster; a new one needs another repository",
-            run_stopped(self.config.node.id, "restore", "--repo", place, "--until", "latest"),
+            f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
+            run_stopped(self.config.node.id, "restore", "--repo", repo, "--until", "latest"),
             has_backups=True,
         )
 
     async def _is_confirmed(self, decision: Decision) -> bool:
-        """Ask the peers again immediately before forming a cluster. The decision has to be the same."""
+        """Probe the peers again immediately before forming a cluster. The decision has to be the same."""
         if not self.formation.peers:
             return True
-        again = self._decide(await self.formation.ask(), self.on_disk)
+        again = self._decide(await self.formation.probe(), self.on_disk)
         return again.action is decision.action
 
-    def _decide(self, answers: dict[str, PeerReport], on_disk: DiskState) -> Decision:
+    def _decide(self, reports: dict[str, PeerReport], on_disk: DiskState) -> Decision:
         own, repo = self.config.node.id, self.config.backup.repo
-        return decide(on_disk, own, self.formation.peers, answers, bootstrap=self._bootstrap, repo=repo)
+        return decide(on_disk, own, self.formation.peers, reports, bootstrap=self._bootstrap, repo=repo)
 
     async def _open(self) -> bool:
         """Open the replica. True if that has to be tried again, as for a corrupt table that no peer can
@@ -319,7 +319,7 @@ class Host:
             own, repo = self.config.node.id, self.config.backup.repo
             end = await self.io_thread.run(partial(log_end, self.env.disk, self.paths))
             self.on_disk = self.on_disk._replace(unopened=error.message, end=end)
-            remedy = remedy_for_corruption(self.on_disk, own, self.formation.peers, self._answers, repo)
+            remedy = remedy_for_corruption(self.on_disk, own, self.formation.peers, self._reports, repo)
             self.decision = Decision(Action.WAIT, error.message, remedy)
             self._retry_s = _OPEN_AGAIN_S
             return True
@@ -346,7 +346,7 @@ class Host:
         now_ns = self.env.clock.monotonic_ns()
         if is_led != self._is_led:
             self._is_led, self._check_at_ns = is_led, now_ns + int(_UNLED_S * 1e9)
-            self.on_disk = self.on_disk._replace(whole=True)
+            self.on_disk = self.on_disk._replace(intact=True)
         elif not is_led and 0 < self._check_at_ns <= now_ns and self.on_disk.vote:
             self._check_at_ns = 0
             self.spawn(self._try_state(self.on_disk.history))
@@ -359,7 +359,7 @@ class Host:
             corruption = error.message
         if self._is_led or self.on_disk.history != history:
             return
-        self.on_disk = self.on_disk._replace(whole=not corruption)
+        self.on_disk = self.on_disk._replace(intact=not corruption)
         if corruption:
             log.error("no cluster can be bootstrapped from the state of this node: %s", corruption)
             self._check_at_ns = self.env.clock.monotonic_ns() + int(_CHECK_AGAIN_S * 1e9)
@@ -495,10 +495,10 @@ class Host:
         last, lost = replica.raft.last, "" if replica.raft.floor == (0, 0) else "the log lost entries"
         on_disk = self._state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
         peers, repo = self.formation.peers, self.config.backup.repo
-        return remedy_without_leader(on_disk, self.config.node.id, peers, self._answers, repo)
+        return remedy_without_leader(on_disk, self.config.node.id, peers, self._reports, repo)
 
     def who(self) -> dict[str, Any]:
-        """What this node says of itself to a peer that asks."""
+        """This node's response to the probe of a peer."""
         serves, is_ending = self.serving()[0], self.guard.is_ending
         report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
         problems = status.own_problems(self.replica) if self.replica is not None else []
@@ -510,16 +510,15 @@ class Host:
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
     def take_config(self, config: Config) -> None:
-        """See Node.take_config."""
         self.config = config
         if self.replica is not None:
             self.replica.config = config
             self.replica_changed()
 
-    # --- the replica's Keeper ---------------------------------------------------------------------
+    # --- ReplicaOwner -----------------------------------------------------------------------------
 
     def replica_changed(self) -> None:
-        """See Keeper. The replica may call it before its constructor has returned."""
+        """The replica may call it before its constructor has returned."""
         replica = self.replica
         if replica is None:
             return
@@ -529,7 +528,6 @@ class Host:
         self._guard(replica)
 
     def needs_snapshot(self, leader: str, offer: SnapshotOffer) -> None:
-        """See ReplicaOwner."""
         if not self._is_installing and not self._acting.locked() and self.replica is not None:
             self._is_installing = True
             self.spawn(self._install(self.replica, leader, offer))
@@ -538,7 +536,7 @@ class Host:
 
     def _guard(self, replica: Replica) -> None:
         """The formation guard. Once after each start, the first leader asks its peers whether they serve
-        another history of this cluster, and serves nothing before they have answered. A follower relies on
+        another history of this cluster, and serves nothing before they have responded. A follower relies on
         its leader."""
         if self.guard.serves:
             return
@@ -546,26 +544,26 @@ class Host:
             self.guard.serves = bool(replica.raft.leader)
         elif not (self._is_guarding or self.guard.has_evaluated):
             self._is_guarding = True
-            self.spawn(self._ask_as_leader(replica))
+            self.spawn(self._probe_as_leader(replica))
 
-    async def _ask_as_leader(self, replica: Replica) -> None:
+    async def _probe_as_leader(self, replica: Replica) -> None:
         try:
-            has_lines = replica.state.feature_level >= FENCING_LEVEL
-            answers = await (self.guard.ask(replica) if has_lines else self.formation.ask())
-            decision = self._decide(answers, self._state_of(replica))
+            has_fencing = replica.state.feature_level >= FENCING_LEVEL
+            reports = await (self.guard.probe(replica) if has_fencing else self.formation.probe())
+            decision = self._decide(reports, self._state_of(replica))
             if decision.action is not Action.RUN:
                 await self._close_and_wait(replica, decision)
-            elif not has_lines:
+            elif not has_fencing:
                 self.guard.serves = True
                 self.replica_changed()
         finally:
             self._is_guarding = False
 
     async def _watch(self, replica: Replica) -> None:
-        """Ask around once a second."""
+        """Probe the peers once a second."""
         await asyncio.sleep(_WATCH_S)
         while self.replica is replica:
-            await asyncio.gather(asyncio.sleep(_WATCH_S), self._ask_around(replica))
+            await asyncio.gather(asyncio.sleep(_WATCH_S), self._probe_peers(replica))
 
     async def _collect_problems(self, replica: Replica) -> None:
         """A leader polls the members for its verdict, because Raft's replies have a fixed format. Releases up
@@ -583,33 +581,33 @@ class Host:
             others = status.heard_lately(replica) - {replica.identity.node_id} if replica.leads else ()
             await asyncio.gather(asyncio.sleep(_WATCH_S), *map(poll, sorted(others)))
 
-    async def _ask_around(self, replica: Replica) -> None:
+    async def _probe_peers(self, replica: Replica) -> None:
         """A leader asks whether another timeline is served. A replica without a leader asks whether
         the cluster has removed it: a removed member gets no messages."""
-        has_lines = replica.state.feature_level >= FENCING_LEVEL
+        has_fencing = replica.state.feature_level >= FENCING_LEVEL
         self._check_state(is_led=bool(replica.raft.leader))
-        if not self.formation.peers or (replica.raft.leader and not has_lines):
+        if not self.formation.peers or (replica.raft.leader and not has_fencing):
             return
         if replica.raft.leader:
             if replica.raft.role == "leader":
-                await self.guard.ask(replica)
+                await self.guard.probe(replica)
             return
-        self._answers = answers = await self.formation.ask()
-        removed = was_removed(self._state_of(replica), self.config.node.id, answers)
+        self._reports = reports = await self.formation.probe()
+        removed = was_removed(self._state_of(replica), self.config.node.id, reports)
         if removed is not None:
             await self._close_and_wait(replica, removed)
-        elif has_lines:
-            self.guard.look(replica, answers)
+        elif has_fencing:
+            self.guard.observe(replica, reports)
 
     async def _close_and_wait(self, replica: Replica, decision: Decision) -> None:
-        """Close the replica because of what the peers say, and ask them until it may run again."""
+        """Close the replica because of the peers' reports, and probe them until it may run again."""
         async with self._acting:
             if self.replica is not replica or self._is_installing or replica.failure is not None:
                 return
             log.warning("not serving: %s; %s", decision.reason, decision.remedy)
             self.decision = decision
             await self._close_replica(hand_over=False)
-        self._begin_asking()
+        self._start_probing()
 
     def _state_of(self, replica: Replica) -> DiskState:
         raft = replica.raft
@@ -648,13 +646,13 @@ class Host:
                 )
                 log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
             if await self._open():
-                self._begin_asking()
+                self._start_probing()
         except (NeumannError, OSError) as error:
             if self.replica is None:
                 if not is_full(error):
                     raise
                 self._wait_for_space(error)
-                self._begin_asking()
+                self._start_probing()
                 return
             if isinstance(error, FormatTooNew):
                 raise
@@ -675,19 +673,19 @@ class Host:
         return await asyncio.shield(task)
 
     async def _rejoin(self) -> str:
-        answers = await self.formation.probe_after_wait()
+        reports = await self.formation.probe_after_wait()
         async with self._acting:
             on_disk = self._state_of(self.replica) if self.replica is not None else self.on_disk
             if not on_disk.vote and on_disk.data is None:
                 raise NotFound("this node has no state", remedy="it joins automatically")
-            refused = rejoin.refusal(on_disk, self.config.node.id, answers, is_stopped=False)
+            refused = rejoin.refusal(on_disk, self.config.node.id, reports, is_stopped=False)
             if refused is not None:
                 raise refused
             if self._is_installing:
                 raise Unavailable("a snapshot is being installed here", remedy="try again")
             if self._was_full:
                 raise DiskFull(self.decision.reason, remedy=self.decision.remedy)
-            await self._leave(rejoin.consenting_leader(on_disk, self.config.node.id, answers))
+            await self._leave(rejoin.consenting_leader(on_disk, self.config.node.id, reports))
             return await self._set_aside()
 
     async def _leave(self, peer: PeerReport | None) -> None:
@@ -713,7 +711,7 @@ class Host:
             try:
                 await rejoin.request_consent(self.env.net, peer, departure)
             except BaseException:
-                self._begin_asking()
+                self._start_probing()
                 raise
 
     async def _set_aside(self) -> str:
@@ -729,7 +727,7 @@ class Host:
             raise self._rejoin_failed(error) from error
         log.warning("set aside as %s/%s: this node joins as new", self.paths.aside, aside_id)
         self.decision = Decision(Action.WAIT, "its state was set aside, and it joins as new")
-        self._begin_asking()
+        self._start_probing()
         return aside_id
 
     def _rejoin_failed(self, error: Exception) -> BaseException:
@@ -741,16 +739,16 @@ class Host:
             self.fail(failure)
             return failure
         self._wait_for_space(error)
-        self._begin_asking()
+        self._start_probing()
         return DiskFull(self.decision.reason, remedy=_REJOIN_AGAIN)
 
     # --- the network ------------------------------------------------------------------------------
 
     def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
-        """See env.PeerHandler. No replica runs yet; once one does, its Peers take the messages."""
+        """No replica runs yet; once one does, its Peers take the messages."""
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
-        """See `on_message`."""
+        """Ignored, like `on_message`."""
 
 
 def _failure_of(error: BaseException) -> BaseException:

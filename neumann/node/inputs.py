@@ -74,8 +74,8 @@ class Integer(Input):
     most: int | None = None
 
     def schema(self) -> Schema:
-        found: Schema = {"type": "integer", "minimum": 1}
-        return found | _known(maximum=self.most, default=self.default)
+        schema: Schema = {"type": "integer", "minimum": 1}
+        return schema | _known(maximum=self.most, default=self.default)
 
     def parse(self, text: str) -> object:
         return int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else text
@@ -100,19 +100,19 @@ class Seconds(Input):
     most: float = TIMEOUT_S_MAX
 
     def schema(self) -> Schema:
-        found: Schema = {"type": "number", "exclusiveMinimum": 0, "maximum": self.most}
-        return found | _known(default=self.default)
+        schema: Schema = {"type": "number", "exclusiveMinimum": 0, "maximum": self.most}
+        return schema | _known(default=self.default)
 
     def check(self, value: object) -> float:
         try:
             if isinstance(value, bool) or not isinstance(value, str | int | float):
                 raise ValueError
-            found = float(value)
+            seconds = float(value)
         except (ValueError, OverflowError):
-            found = -1.0
-        if not 0 < found <= self.most:
+            seconds = -1.0
+        if not 0 < seconds <= self.most:
             raise self.refusal(value, f"must be a number of seconds above 0 and up to {self.most:g}")
-        return found
+        return seconds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,8 +154,8 @@ class Array(Input):
         return value
 
 
-def _known(**facts: object) -> Schema:
-    return {name: fact for name, fact in facts.items() if fact is not None}
+def _known(**keywords: object) -> Schema:
+    return {name: value for name, value in keywords.items() if value is not None}
 
 
 def timeout(default: float | None = OPERATION_TIMEOUT_S) -> Seconds:

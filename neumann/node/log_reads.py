@@ -78,8 +78,8 @@ def _run_end(replica: Replica, after: LogPoint, reached: int, bytes_max: int) ->
             f"the log starts at {replica.wal.base.index + 1}, and {after.index + 1} was requested",
             remedy="it was dropped: start a new archive, with a snapshot",
         )
-    found = log.end_at(after.index)
-    if found is None or found.chain != after.chain:
+    end = log.end_at(after.index)
+    if end is None or end.chain != after.chain:
         raise WrongHistory(f"the log here does not continue what is archived through {after.index}")
     return min(log.run_after(after.index, bytes_max, _FRAMES_MAX).last_index, reached)
 
@@ -102,7 +102,7 @@ class RestorePoints:
         """The committed restore points, oldest first, and where the log begins. Unavailable if the node
         stops."""
         segments, through = replica.wal.segments(), _reached(replica)
-        found: list[RestorePoint] = []
+        listed: list[RestorePoint] = []
         for segment in segments:
             if segment.first_index > through:  # its file may not even have a header yet
                 break
@@ -113,12 +113,12 @@ class RestorePoints:
                 points, is_intact = await self._io_thread.run(partial(_read_points, self._disk, segment.path))
                 if is_intact and segment.sealed and segment.last_index <= through:
                     self._known[segment] = points
-            found += [point for point in points if point.index <= through]
+            listed += [point for point in points if point.index <= through]
         for dropped in self._known.keys() - set(segments):
             del self._known[dropped]
         return {
             "restore_points": [
-                {"name": p.name, "index": p.index, "time": time_text(p.time_ns)} for p in found
+                {"name": p.name, "index": p.index, "time": time_text(p.time_ns)} for p in listed
             ],
             "first_index": replica.wal.base.index + 1,
         }

@@ -65,7 +65,7 @@ class Node:
 
     async def hand_over(self) -> None:
         """Archive the tail of the log and let another voter lead. Call it before `stop`, while this node
-        still answers clients."""
+        still serves clients."""
         if (replica := self.replica) is not None:
             await replica.archiving.flush()
             await replica.hand_over()
@@ -110,11 +110,9 @@ class Node:
         return self.host.replica
 
     def serving(self) -> tuple[bool, str, str]:
-        """See Host.serving."""
         return self.host.serving()
 
     def not_serving(self) -> NeumannError:
-        """See Host.not_serving."""
         return self.host.not_serving()
 
     # --- the network -----------------------------------------------------------------------------
@@ -126,7 +124,7 @@ class Node:
             case "who", ():
                 return self.host.who()
             case fencing.BESIDE, (str() as node_id, bytes() as data):
-                return self.host.guard.told(self.host.running_replica(), node_id, data)
+                return self.host.guard.on_beside(self.host.running_replica(), node_id, data)
             case "announce", (str() as node_id, bytes() as storage_id, str() as address):
                 replica = self.host.running_replica()
                 operations.check_leads(replica)
@@ -169,9 +167,9 @@ class Node:
             case "status", ():
                 return await self.status()
             case "scan", _:
-                return await self.scans.answer(params)
+                return await self.scans.respond(params)
             case "watch", _:
-                return await self.watching.answer(params)
+                return await self.watching.respond(params)
             case "query", (
                 str() as sql,
                 tuple() | dict() as given,

@@ -37,7 +37,7 @@ from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
 
 POLL_S = 0.01
-_ASK_TIMEOUT_S = 2.0
+_DESCRIBE_TIMEOUT_S = 2.0
 _PROTECTED_WAIT_S = 0.5
 _SECOND_NS = 1_000_000_000
 
@@ -94,12 +94,12 @@ async def find_holders(
         known = replica.raft.configuration.member(node_id)
         if node_id in held or known is None:
             continue
-        asked = replica.env.net.call(known.address, "snapshot.describe", [snapshot_id], _ASK_TIMEOUT_S)
+        request = replica.env.net.call(known.address, "snapshot.describe", [snapshot_id], _DESCRIBE_TIMEOUT_S)
         try:
-            match await asked:
+            match await request:
                 case {"manifest": bytes() as data}:
-                    found = manifest_format.decode(data, f"the response of {node_id}")
-                    held[node_id] = layout_digest(found) == digest
+                    manifest = manifest_format.decode(data, f"the response of {node_id}")
+                    held[node_id] = layout_digest(manifest) == digest
         except NotFound:
             held[node_id] = False
         except NeumannError:
@@ -362,7 +362,7 @@ def member_list(replica: Replica) -> dict[str, Any]:
     configuration = replica.raft.configuration
     return {
         "index": replica.raft.configuration_index,
-        "members": status.member_lines(replica),
+        "members": status.member_statuses(replica),
         "removed": list(configuration.removed),
         "voters_wanted": status.voters_configured(replica),
     }
@@ -402,10 +402,10 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
             f"{node_id} has not joined yet", remedy=f"start it at {known.address}: it joins automatically"
         )
     if not replica.membership.has_caught_up(node_id):
-        line = next(line for line in status.member_lines(replica) if line["node_id"] == node_id)
-        lag = line["lag_entries"]
-        told = "has not been heard" if line["contact_age_s"] is None else f"lacks {lag} entries"
-        raise Unavailable(f"{node_id} has not caught up: it {told}", remedy="try again; is it running?")
+        member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
+        lag = member["lag_entries"]
+        state = "has not been heard" if member["contact_age_s"] is None else f"lacks {lag} entries"
+        raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
     await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))
     return member_list(replica)
 
@@ -430,7 +430,7 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
                 remedy="restart the others first, or remove those that are lost",
             )
     await _change_members(replica, configuration.without(node_id))
-    return _answer_after_removal(replica)
+    return _members_after_removal(replica)
 
 
 async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[str, Any]:
@@ -465,14 +465,14 @@ def _known_member(replica: Replica, node_id: str) -> Member:
     return known
 
 
-def _answer_after_removal(replica: Replica) -> dict[str, Any]:
+def _members_after_removal(replica: Replica) -> dict[str, Any]:
     """The members. A leader that has removed itself does not lead any more, and knows less of them."""
     if replica.leads:
         return member_list(replica)
     configuration = replica.raft.configuration
-    lines = [{"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members]
+    members = [{"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members]
     index = replica.raft.configuration_index
-    return {"index": index, "members": lines, "removed": list(configuration.removed)}
+    return {"index": index, "members": members, "removed": list(configuration.removed)}
 
 
 async def _change_members(replica: Replica, configuration: Configuration) -> None:

@@ -50,7 +50,6 @@ class LocalReads:
         self._host = host
 
     def replica(self) -> Replica:
-        """See Host.running_replica."""
         return self._host.running_replica()
 
     async def run(self, read: Callable[[Replica], asyncio.Future[_T]], timeout_s: float) -> _T:
@@ -69,7 +68,6 @@ class LocalReads:
             raise Unavailable("no leader could confirm this read in time", remedy="try again") from None
 
     async def barrier(self, timeout_s: float = REQUEST_TIMEOUT_S) -> int:
-        """See Node.barrier."""
         return await self.run(lambda replica: replica.reader.barrier(), timeout_s)
 
 
@@ -82,7 +80,7 @@ class Scans:
         self._reads = reads
         self._counted: tuple[int, int, bytes] | None = None
 
-    async def answer(self, params: Sequence[Any]) -> list[Any]:
+    async def respond(self, params: Sequence[Any]) -> list[Any]:
         """The RPC method `scan`: rows, and the cursor of the next page."""
         match params:
             case (
@@ -101,7 +99,7 @@ class Scans:
     async def page(
         self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool
     ) -> ScanPage:
-        """See Node.scan. `start` is inclusive, `stop` exclusive; both hold for reverse scans too."""
+        """`start` is inclusive, `stop` exclusive; both hold for reverse scans too."""
         if not table or SEPARATOR in table:
             raise BadInput(f"invalid table name {table!r}")
         if not 0 < limit <= _LIMIT_MAX:
@@ -112,14 +110,14 @@ class Scans:
             self._io_thread, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES)
         )
         count = min(limit, _fitting(rows))
-        found = [(split_row_key(row)[1], v[0], v[1], v[2]) for row, v in rows[:count]]
+        page = [(split_row_key(row)[1], v[0], v[1], v[2]) for row, v in rows[:count]]
         cursor = ""
         if len(rows) > count:
-            cursor = found[-1][0] if reverse else split_row_key(rows[count][0])[1]
-        return ScanPage(found, cursor)
+            cursor = page[-1][0] if reverse else split_row_key(rows[count][0])[1]
+        return ScanPage(page, cursor)
 
     async def tables(self, stale: bool) -> list[str]:
-        """See Node.tables. It costs one seek a table."""
+        """It costs one seek a table."""
         view = await self._view(stale)
         return list(await self._read(self._io_thread, view.tables))
 
@@ -135,7 +133,7 @@ class Scans:
         return self._counted[1], self._counted[2]
 
     async def stats(self) -> dict[str, Any]:
-        """See Node.stats. Linearizable."""
+        """Linearizable."""
         await self._reads.barrier()
         replica = self._reads.replica()
         index, time_ns = replica.applier.applied_index, replica.state.time_ns
@@ -197,7 +195,6 @@ class Queries:
     async def run(
         self, sql: str, params: Params, stale: bool, rows_max: int | None, timeout_s: float | None
     ) -> QueryResult:
-        """See Node.query."""
         most = self._limits.query_rows_max
         rows_max = most if rows_max is None else rows_max
         if not 0 < rows_max <= most:

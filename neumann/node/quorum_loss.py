@@ -21,15 +21,15 @@ from neumann.format.history import History
 from neumann.remedy import admin_command
 
 UNKNOWN = 1 << 63, 0
-"""The end of a member's log that does not say it: it may have more than anybody."""
+"""The end of a member's log that does not report it: it may be the longest."""
 _FROM_A_BACKUP = "docs/runbook.md, All nodes are lost"
 
 
-class Holding(NamedTuple):
-    """What a node has. Who has most is the maximum: the highest timeline, then the newest entry.
+class NodeState(NamedTuple):
+    """What a node has. The maximum is the newest state: the highest timeline, then the newest entry.
 
     - `timeline`: its counter. `end`: (term, index) of the last entry, (0, 0) for nothing.
-    - `whole`: a cluster can begin with it. No table or log is corrupt, as far as the node knows.
+    - `intact`: a cluster can start from it. No table or log is corrupt, as far as the node knows.
     - `member`: it is a member's state, with a log, and not only a snapshot.
     - `votes`: it can elect a leader. A member can't whose vote is corrupt, or that the others dial elsewhere.
     - `aside`: the id in aside/, if the node has given its state up and nothing has replaced it.
@@ -37,7 +37,7 @@ class Holding(NamedTuple):
 
     timeline: int = 0
     end: tuple[int, int] = (0, 0)
-    whole: bool = True
+    intact: bool = True
     member: bool = False
     votes: bool = False
     aside: str = ""
@@ -63,32 +63,32 @@ def only_here(own: History, end_index: int, other: History) -> str:
     return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
 
 
-def recovery_steps(holdings: Mapping[str, Holding], silent: Mapping[str, str], repo: str) -> str:
-    """What to do. `holdings`: of all nodes that answer, this one included; `silent`: the addresses of the
+def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], repo: str) -> str:
+    """What to do. `states`: of all nodes that respond, this one included; `silent`: the addresses of the
     other configured nodes; `repo`: the repository of backups that the configuration names, or ""."""
-    voting = [n for n, held in holdings.items() if held.votes]
-    if 2 * len(voting) > len(holdings) + len(silent):
+    voting = [n for n, state in states.items() if state.votes]
+    if 2 * len(voting) > len(states) + len(silent):
         return f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
-    steps = begin(holdings, repo)
+    steps = begin(states, repo)
     if not silent:
         return steps
-    if not repo and not any(held.end > (0, 0) for held in holdings.values()):
+    if not repo and not any(state.end > (0, 0) for state in states.values()):
         # An empty cluster would replace what the silent nodes may have.
         steps = _FROM_A_BACKUP
     are = "is" if len(silent) == 1 else "are"
-    places = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
-    return f"start {places}; if {_listed(silent)} {are} permanently lost: {steps}"
+    addresses = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
+    return f"start {addresses}; if {_listed(silent)} {are} permanently lost: {steps}"
 
 
-def begin(holdings: Mapping[str, Holding], repo: str) -> str:
-    """Begin with the node that has most. The others join it: by themselves, or their own remedy is then to
-    rejoin. Without a repository, the state of that node must be whole."""
-    corrupt = [n for n, held in holdings.items() if not held.whole]
-    whole = [n for n, held in holdings.items() if held.whole and held.end > (0, 0)]
-    if corrupt and not whole and not repo:
+def begin(states: Mapping[str, NodeState], repo: str) -> str:
+    """Start from the newest state. The others join it: automatically, or their own remedy is then to
+    rejoin. Without a repository, the state of that node must be intact."""
+    corrupt = [n for n, state in states.items() if not state.intact]
+    intact = [n for n, state in states.items() if state.intact and state.end > (0, 0)]
+    if corrupt and not intact and not repo:
         return f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
-    first = max(sorted(holdings if repo or not corrupt else whole), key=lambda n: holdings[n])
-    own = holdings[first]
+    first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
+    own = states[first]
     if own.aside:
         return run_stopped(first, "aside-return", own.aside)
     if repo:
@@ -100,7 +100,7 @@ def begin(holdings: Mapping[str, Holding], repo: str) -> str:
         words += ["--if-log-end", str(own.end[1] if own.member else 0)]
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(first, *words, remark=remark)
-    if own.votes and (others := [n for n, held in holdings.items() if held.votes and n != first]):
+    if own.votes and (others := [n for n, state in states.items() if state.votes and n != first]):
         steps += f"; neumann-admin rejoin on {_listed(others)}"
     return steps
 
@@ -111,7 +111,7 @@ def run_stopped(node_id: str, *words: str, remark: str = "") -> str:
 
 
 def steps_after_bootstrap(first: str, others: Collection[str]) -> str:
-    """What follows when a restore or init-cluster has made a new beginning on `first`."""
+    """What follows when a restore or init-cluster has bootstrapped `first`."""
     rest = f"; start {_listed(others)}, which join it, or show the next step on /health" if others else ""
     return f"start {first}{rest}"
 

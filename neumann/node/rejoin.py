@@ -8,7 +8,7 @@ need the state of a voter. So `refusal` lets it go only for one of these reasons
   committed.
 - The cluster has removed this node (`was_removed`). A peer that has just joined can't confirm that, because
   it may know an older configuration than this node.
-- The server is stopped, no peer answers, and this node is not the only voter. Then the whole cluster is
+- The server is stopped, no peer responds, and this node is not the only voter. Then the whole cluster is
   stopped, as before a restore, and the operator who ran the command has stopped it.
 
 **What must hold (R1).** Once the state is set aside, every configuration that is in force or may
@@ -18,7 +18,7 @@ the old storage never votes again, and the node returns as another storage.
 **How it is ensured**, however long the steps take, and whichever node leads meanwhile:
 
 1. The node closes its replica. No peer hears from it before its next start, which has a higher start number.
-2. It asks the leader again, because the peers' first answers were true only at that time. It names the
+2. It asks the leader again, because the peers' first reports were true only at that time. It names the
    newest term in which it has responded to any peer, from its vote record.
 3. The leader refuses if that term is later than its own. It agrees if no membership change is under way, and
    if a majority of the voters, without this one, was heard just now and has everything that is committed.
@@ -26,7 +26,7 @@ the old storage never votes again, and the node returns as another storage.
    arrive (`Raft.retire`).
 4. If the leader agrees, the state goes. Otherwise the replica is opened again, and counts again.
 
-**Why later leaders need not know.** A leader promotes, removes and lets go only because of answers from its
+**Why later leaders need not know.** A leader promotes, removes and lets go only because of replies from its
 own leadership. The node has responded to no peer in a later term than that of the leader it asked, and in
 this term it no longer counts. A leader of an earlier term can't be elected or commit any more. So a majority
 without this node elected every later leader, and each later change keeps such a majority. If two nodes ask at
@@ -55,25 +55,25 @@ from neumann.restore.adopt import read_identity
 from neumann.restore.execute import query_peers
 
 _KEEP_REMEDY = "neumann-admin status on a peer; if the cluster is lost, run neumann-admin restore"
-_ANSWER_TIMEOUT_S = 5.0
+_CONSENT_TIMEOUT_S = 5.0
 _MOVED_SILENT_NS = 1_000_000_000
 _EVERY_START = (1 << 63) - 1
 
 
 def refusal(
-    on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport], *, is_stopped: bool
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport], *, is_stopped: bool
 ) -> RefusedByState | None:
     """Why this node has to keep its state; None if it may give it up."""
     needed_by = ""
-    for answer in answers.values():
-        if not answer.leader or answer.leader == node_id or answer.history is None or answer.ended:
+    for report in reports.values():
+        if not report.leader or report.leader == node_id or report.history is None or report.ended:
             continue
-        if answer.history != on_disk.history:
+        if report.history != on_disk.history:
             return None
-        if node_id in answer.spares:
+        if node_id in report.spares:
             return None
-        needed_by = answer.leader
-    if needed_by and was_removed(on_disk, node_id, answers) is not None:
+        needed_by = report.leader
+    if needed_by and was_removed(on_disk, node_id, reports) is not None:
         return None
     if on_disk.sole_voter:
         text = f"{node_id} is the only voter of its cluster: its state may be the only one"
@@ -82,7 +82,7 @@ def refusal(
             f"{needed_by} is the leader, and does not know a majority of voters without {node_id} that has "
             "caught up"
         )
-    elif answers or not is_stopped:
+    elif reports or not is_stopped:
         text = f"the cluster of {node_id} has no other leader: its state may be part of the only majority"
     else:
         return None
@@ -90,11 +90,11 @@ def refusal(
 
 
 def consenting_leader(
-    on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]
 ) -> PeerReport | None:
     """The peer that knows the leader whose consent is needed, for a state that is not refused. None if no
     consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
-    leading = [a for a in answers.values() if a.leader not in ("", node_id) and a.history is not None]
+    leading = [a for a in reports.values() if a.leader not in ("", node_id) and a.history is not None]
     leading = [a for a in leading if not a.ended]  # as in `refusal`
     if not on_disk.vote or any(a.history != on_disk.history for a in leading):
         return None
@@ -103,7 +103,7 @@ def consenting_leader(
 
 class Departure(NamedTuple):
     """The node that wants to leave. An empty `storage_id` means that its identity can't be read; the leader
-    then takes the one in the configuration. `term` is the newest in which the node has answered. `address` is
+    then takes the one in the configuration. `term` is the newest in which the node responded. `address` is
     where the node lives now if the configuration has another address for it, else ""."""
 
     node_id: str
@@ -139,13 +139,13 @@ async def request_consent_offline(env: Env, config: Config) -> None:
         on_disk = look(env.disk, paths, own.id, own.advertise)
         if not on_disk.vote:
             return
-        answers = await formation.probe_after_wait()
-        refused = refusal(on_disk, own.id, answers, is_stopped=True)
+        reports = await formation.probe_after_wait()
+        refused = refusal(on_disk, own.id, reports, is_stopped=True)
         if refused is not None:
             raise refused
-        if not answers:
+        if not reports:
             await _refuse_unless_all_down(env.net, formation.peers)
-        peer = consenting_leader(on_disk, own.id, answers)
+        peer = consenting_leader(on_disk, own.id, reports)
         if peer is not None:
             departure = departure_of_disk(env.disk, paths, own.id)
             await request_consent(
@@ -170,16 +170,16 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
     """Ask the leader that `peer` knows for its consent. RefusedByState or Unavailable if the state has to
     stay."""
     # A leader of the first release does not know the last field.
-    asked = [*departure] if departure.address else [*departure[:-1]]
+    params = [*departure] if departure.address else [*departure[:-1]]
     try:
-        said = await net.call(peer.leader_address, "leave", asked, _ANSWER_TIMEOUT_S)
+        response = await net.call(peer.leader_address, "leave", params, _CONSENT_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown) as error:
         raise Unavailable(
             f"{peer.leader} did not confirm that this node's state can be set aside: {error.message}; "
             "nothing was changed",
             remedy="try again",
         ) from error
-    match said:
+    match response:
         case {"text": ""}:
             return
         case {"text": str() as text}:
@@ -190,7 +190,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
 
 
 async def respond_to_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
-    """The leader's answer. `text` is "" for consent, otherwise the reason against it. The leader first waits
+    """The leader's response. `text` is "" for consent, or else the reason against it. The leader first waits
     half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
     continue to lead."""
     check_leads(replica)

@@ -1,7 +1,7 @@
 """Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
 
-node/fencing.py has the rule. A leader asks at its first leadership, before it serves, and then once a second.
-It asks the configured peers that are not members, or are silent: such a peer may belong to another timeline.
+node/fencing.py has the rule. A leader probes at its first leadership, before it serves, then once a second.
+It probes the configured peers that are not members or are silent: such a peer may belong to another timeline.
 Feature level 2 brings the entry `Ended`. At level 1, startup.decide compares the timelines once per start.
 """
 
@@ -25,22 +25,22 @@ from neumann.replica.replica import Replica
 log = logging.getLogger(__name__)
 
 _HEARD_NS = 1_000_000_000
-_LOOK_AGAIN_S = 0.01
-_TELL_TIMEOUT_S = 1.0
+_POLL_S = 0.01
+_NOTIFY_TIMEOUT_S = 1.0
 
 
 class TimelineGuard:
     """One node's view of the timelines beside its own.
 
-    serves       False until the peers have answered, and while a lower timeline has not evaluated it
-    has_evaluated   a leader has asked them since this node's start
+    serves       False until the peers have responded, and while a lower timeline has not evaluated it
+    has_evaluated   a leader has probed them since this node's start
     """
 
     def __init__(self, formation: Formation) -> None:
         self.serves = not formation.peers
         self._is_ending = self.has_evaluated = False
         self._leadership: tuple[Replica, int] | None = None
-        self._is_asking = False
+        self._is_probing = False
         self._formation = formation
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
@@ -73,37 +73,37 @@ class TimelineGuard:
             return f"{both}; one of them ends within {fencing.LIMIT_ROUNDS} s", "wait"
         return f"{both}, which has no leader", quorum_loss.rejoin(replica.identity.node_id, lost)
 
-    def look(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
+    def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Remember the timelines that others lead."""
-        self._beside = fencing.other_timelines(replica.manifest.history, answers)
+        self._beside = fencing.other_timelines(replica.manifest.history, reports)
 
-    async def ask(self, replica: Replica) -> dict[str, PeerReport]:
-        """One round of a leader's questions, and what follows from the answers, which are returned."""
-        if self._is_asking:
+    async def probe(self, replica: Replica) -> dict[str, PeerReport]:
+        """Probe the peers once as the leader, act on their reports and return them."""
+        if self._is_probing:
             return {}
-        self._is_asking = True
+        self._is_probing = True
         try:
             self._enter_term(replica)
-            strangers, callers = self._strangers(replica), self._callers
+            non_members, callers = self._non_members(replica), self._callers
             self._callers = {}
-            answers = await self._formation.ask(strangers)
-            answers |= {n: a for n, a in callers.items() if n in strangers and n not in answers}
-            self.look(replica, answers)
+            reports = await self._formation.probe(non_members)
+            reports |= {n: a for n, a in callers.items() if n in non_members and n not in reports}
+            self.observe(replica, reports)
             while self._beside and replica.raft.role == "leader" and not replica.is_settled:
                 if replica.has_ended:
-                    return answers
-                await asyncio.sleep(_LOOK_AGAIN_S)  # it must first apply an entry of its own term
+                    return reports
+                await asyncio.sleep(_POLL_S)  # it must first apply an entry of its own term
             if replica.raft.role == "leader" and not replica.has_ended:
-                await self._judge(replica, answers)
-            return answers
+                await self._evaluate(replica, reports)
+            return reports
         finally:
-            self._is_asking = False
+            self._is_probing = False
 
-    async def _judge(self, replica: Replica, answers: Mapping[str, PeerReport]) -> None:
+    async def _evaluate(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         own, state = replica.manifest.history, replica.state
         winner: PeerTimeline | None = None
         if state.ended is None:
-            self._meeting = fencing.meet(own, answers, self._meeting)
+            self._meeting = fencing.meet(own, reports, self._meeting)
             winner = fencing.winner(own, state.term_gaps, self._beside)
             if winner is not None:
                 why = (
@@ -124,18 +124,18 @@ class TimelineGuard:
         if self.serves != served:
             replica.changed()
         if state.ended is None and winner is None:
-            await self._tell_higher_lines(replica, fencing.led_beside(own, answers))
+            await self._notify_higher_timelines(replica, fencing.led_beside(own, reports))
 
-    async def _tell_higher_lines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
-        """Say that this timeline keeps running. Their nodes may not be able to ask. A timeline that is about
-        to end says that it has ended, and needs to hear it once more."""
+    async def _notify_higher_timelines(self, replica: Replica, others: Sequence[PeerTimeline]) -> None:
+        """Report that this timeline still runs. Their nodes may be unable to probe. A timeline that is about
+        to end reports that it has ended, and needs to hear it once more."""
         own = replica.manifest.history
-        told: list[object] = [replica.identity.node_id, encode(own)]
-        for line in others:
-            if own.timeline < line.timeline:
+        params: list[object] = [replica.identity.node_id, encode(own)]
+        for other in others:
+            if own.timeline < other.timeline:
                 with contextlib.suppress(NeumannError):  # the next round tells it again
-                    address = self._formation.peers[line.node_id]
-                    await replica.env.net.call(address, fencing.BESIDE, told, _TELL_TIMEOUT_S)
+                    address = self._formation.peers[other.node_id]
+                    await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)
 
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
@@ -150,20 +150,22 @@ class TimelineGuard:
             async with asyncio.timeout(limit_s):
                 index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
                 while raft.durable_index < (index or 0):  # release 0.3.0 returns None
-                    await asyncio.sleep(_LOOK_AGAIN_S)
+                    await asyncio.sleep(_POLL_S)
         except (NeumannError, TimeoutError) as error:
             log.info("stopping without a last entry from the leader: %r", error)
 
-    def told(self, replica: Replica, node_id: str, data: bytes) -> int:
-        """The leader of a lower timeline calls. It counts like an answer if it is a configured peer that
-        can't be asked, and no member here: a copy of a member's old disk may call too.
+    def on_beside(self, replica: Replica, node_id: str, data: bytes) -> int:
+        """The leader of a lower timeline calls. It counts like a report if it is a configured peer that
+        can't be probed, and no member here: a copy of a member's old disk may call too.
 
         With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
         history = decode(data, f"the history that {node_id} sent")
         if history == replica.manifest.history and replica.state.pause is None:
             replica.record_activity()
-        is_stranger = replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
-        if is_stranger and history.timeline < replica.identity.timeline:
+        is_non_member = (
+            replica.raft.configuration.member(node_id) is None and node_id in self._formation.peers
+        )
+        if is_non_member and history.timeline < replica.identity.timeline:
             self._enter_term(replica)
             self._callers[node_id] = PeerReport(node_id, history=history, leader=node_id)
         return replica.raft.last.index
@@ -181,7 +183,7 @@ class TimelineGuard:
         except NeumannError as error:
             log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
 
-    def _strangers(self, replica: Replica) -> dict[str, str]:
+    def _non_members(self, replica: Replica) -> dict[str, str]:
         """Configured peers that this leader has not heard as members of its timeline lately."""
         now, states = replica.env.clock.monotonic_ns(), replica.peers.states
         heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}

@@ -1,7 +1,7 @@
-"""What a starting node does, as one pure table: (disk, answers of the peers, flags) -> action.
+"""What a starting node does, as one pure table: (disk, reports of the peers, flags) -> action.
 
 `decide` is the table. docs/internals/decisions.md explains it, `neumann --explain-start` prints its
-decision, and the tests have a case for each row. `look` reads the disk, node/formation.py asks the peers, and
+decision, and each row has a test case. `look` reads the disk, node/formation.py probes the peers, and
 node/host.py carries the decision out.
 """
 
@@ -23,7 +23,7 @@ from neumann.format.ids import Configuration, Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
-from neumann.node.quorum_loss import UNKNOWN, Holding, begin, only_here, recovery_steps, rejoin
+from neumann.node.quorum_loss import UNKNOWN, NodeState, begin, only_here, recovery_steps, rejoin
 from neumann.remedy import admin_command
 from neumann.restore import adopt
 from neumann.restore.adopt import read_identity
@@ -33,7 +33,7 @@ from neumann.wal.segment_file import configurations_of
 
 
 class Action(StrEnum):
-    """What the node does next. With WAIT it serves nothing and asks the peers again."""
+    """What the node does next. With WAIT it serves nothing and probes the peers again."""
 
     FINISH_RESTORE = "finish the interrupted restore, then look again"
     RUN = "run as a member"
@@ -72,7 +72,7 @@ class DiskState(NamedTuple):
     - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may repair it, so it is
     tried
       again.
-    - `whole`: False if a check has found that no cluster can begin with this state.
+    - `intact`: False if a check has found that no cluster can begin with this state.
     - `moved`: from where to where, if the cluster knows this member at another address than its own.
     - `end`: (term, index) of the last entry. It is (0, 0) of a member that can run: its replica knows it.
     - `given_up`: the newest state in aside/, if there is no other.
@@ -91,7 +91,7 @@ class DiskState(NamedTuple):
     diverged: str = ""
     corruption: str = ""
     unopened: str = ""
-    whole: bool = True
+    intact: bool = True
     moved: str = ""
     end: tuple[int, int] = (0, 0)
     given_up: GivenUp | None = None
@@ -108,14 +108,14 @@ class DiskState(NamedTuple):
 
 
 class PeerReport(NamedTuple):
-    """What one peer says about itself (RPC `who`).
+    """What one peer reports about itself (RPC `who`).
 
     - `members`: node ids of the committed configuration, and `members_index`: its index. Empty and 0 while a
       change is not committed.
     - `spares`: the members that this leader can do without. It still has a majority of voters that are up and
       have caught up.
-    - `end`: (term, index) of its last entry. `votes`, `whole`, `given_up` and `log_alone`: as in DiskState.
-    - `ended`: its line has ended for another one, or is about to (node/fencing.py).
+    - `end`: (term, index) of its last entry. `votes`, `intact`, `given_up` and `log_alone`: as in DiskState.
+    - `ended`: its timeline has ended for another one, or is about to (node/fencing.py).
     """
 
     node_id: str
@@ -134,7 +134,7 @@ class PeerReport(NamedTuple):
     spares: frozenset[str] = frozenset()
     end: tuple[int, int] = (0, 0)
     votes: bool = True
-    whole: bool = True
+    intact: bool = True
     given_up: GivenUp | None = None
     data_dir: str = ""
     ended: bool = False
@@ -156,13 +156,13 @@ def decide(
     on_disk: DiskState,
     node_id: str,
     peers: Mapping[str, str],
-    answers: Mapping[str, PeerReport],
+    reports: Mapping[str, PeerReport],
     *,
     bootstrap: bool,
     repo: str = "",
 ) -> Decision:
     """The table; the first row that fits counts. `peers` are the addresses of the other configured nodes, and
-    `answers` come from those that answered. `repo` is the configured repository of backups, or ""."""
+    `reports` come from the peers that responded. `repo` is the configured repository of backups, or ""."""
     if on_disk.journal:
         return Decision(Action.FINISH_RESTORE, "a restore was interrupted")
     if on_disk.foreign and not on_disk.vote:
@@ -174,122 +174,120 @@ def decide(
         )
     if on_disk.diverged or on_disk.corruption:
         reason = on_disk.corruption or f"this replica has diverged: {on_disk.diverged}"
-        return Decision(Action.WAIT, reason, remedy_for_corruption(on_disk, node_id, peers, answers, repo))
+        return Decision(Action.WAIT, reason, remedy_for_corruption(on_disk, node_id, peers, reports, repo))
     if on_disk.vote and not on_disk.unreadable:
-        return _as_member(on_disk, node_id, peers, answers, repo)
+        return _as_member(on_disk, node_id, peers, reports, repo)
     if on_disk.unreadable and on_disk.sole_voter:
         reason = f"{on_disk.unreadable}; this node is the only voter"
         alone = f"to keep every row: {adopt.continue_alone(on_disk.data_dir, node_id)}"
-        remedy = begin(_holdings(on_disk, node_id, {}), repo) if peers else alone
+        remedy = begin(_node_states(on_disk, node_id, {}), repo) if peers else alone
         return Decision(Action.REFUSE, reason, remedy)
-    leading = [a for a in answers.values() if a.leader and a.leader_address and a.history is not None]
+    leading = [a for a in reports.values() if a.leader and a.leader_address and a.history is not None]
     leading = [a for a in leading if not a.ended]
     if len({a.history.cluster_id for a in leading if a.history}) > 1:
         both = " and ".join(f"{a.node_id} ({_name(a.history)})" for a in leading)
         return Decision(Action.WAIT, f"peers serve two clusters: {both}", "take one out of `peers`")
     if leading:
         return _join(on_disk, leading)
-    remedy = remedy_without_leader(on_disk, node_id, peers, answers, repo)
+    remedy = remedy_without_leader(on_disk, node_id, peers, reports, repo)
     if on_disk.unreadable:
         return Decision(
             Action.WAIT, f"{on_disk.unreadable}, so it must rejoin, and there is no leader", remedy
         )
-    if voting := sorted(a.node_id for a in answers.values() if a.vote):
+    if voting := sorted(a.node_id for a in reports.values() if a.vote):
         return Decision(
             Action.WAIT, f"no quorum: {', '.join(voting)} has a vote, but there is no leader yet", remedy
         )
     if bootstrap:
-        return _form(on_disk, node_id, peers, answers, remedy)
+        return _form(on_disk, node_id, peers, reports, remedy)
     if on_disk.data is not None:
         return Decision(Action.WAIT, "data without a vote, and there is no leader", remedy)
     return Decision(Action.WAIT, "no data, and no peer leads a cluster that lists this node", remedy)
 
 
 def remedy_without_leader(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do where a member runs and there is no leader."""
-    silent = {peer: address for peer, address in peers.items() if peer not in answers}
-    return recovery_steps(_holdings(on_disk, node_id, answers), silent, repo)
+    silent = {peer: address for peer, address in peers.items() if peer not in reports}
+    return recovery_steps(_node_states(on_disk, node_id, reports), silent, repo)
 
 
-def remedy_elsewhere(peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str) -> str:
+def remedy_elsewhere(peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str) -> str:
     """What to do if the state of this node is of no use. "" if no other node has any."""
-    silent = {peer: address for peer, address in peers.items() if peer not in answers}
-    holdings = {a.node_id: _holding(a) for a in answers.values()}
-    return (
-        recovery_steps(holdings, silent, repo) if any(held.end > (0, 0) for held in holdings.values()) else ""
-    )
+    silent = {peer: address for peer, address in peers.items() if peer not in reports}
+    states = {a.node_id: _node_state(a) for a in reports.values()}
+    return recovery_steps(states, silent, repo) if any(held.end > (0, 0) for held in states.values()) else ""
 
 
-def _holdings(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]) -> dict[str, Holding]:
-    """What this node and those that answered have."""
-    return {node_id: _holding(on_disk), **{a.node_id: _holding(a) for a in answers.values()}}
+def _node_states(on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]) -> dict[str, NodeState]:
+    """What this node and the peers that responded have."""
+    return {node_id: _node_state(on_disk), **{a.node_id: _node_state(a) for a in reports.values()}}
 
 
-def _holding(of: DiskState | PeerReport) -> Holding:
+def _node_state(of: DiskState | PeerReport) -> NodeState:
     if of.given_up is not None:
         counter = of.given_up.history.timeline.counter
-        return Holding(counter, of.given_up.end, aside=of.given_up.id, data_dir=of.data_dir)
+        return NodeState(counter, of.given_up.end, aside=of.given_up.id, data_dir=of.data_dir)
     counter = of.history.timeline.counter if of.history else of.data.timeline.counter if of.data else 0
     end = max(of.end, (0, of.data.index if of.data else 0))
-    if of.vote and of.end == (0, 0):  # the first release does not say it
+    if of.vote and of.end == (0, 0):  # the first release does not report it
         end = UNKNOWN
-    return Holding(counter, end, of.whole, of.vote, of.vote and of.votes, data_dir=of.data_dir)
+    return NodeState(counter, end, of.intact, of.vote, of.vote and of.votes, data_dir=of.data_dir)
 
 
 def _as_member(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> Decision:
     """A node with a vote never gives it up because of what the network says (R12). A sole voter also waits if
     a peer serves any other history. But if a peer knows a leader of this node's own timeline, the node
-    runs. From feature level 2 on, members of two lines run, and their leaders decide (node/fencing.py)."""
+    runs. From feature level 2 on, members of two timelines run; their leaders decide (node/fencing.py)."""
     assert on_disk.history is not None
     own = on_disk.history
-    removed = was_removed(on_disk, node_id, answers)
+    removed = was_removed(on_disk, node_id, reports)
     if removed is not None:
         return removed
     if on_disk.moved:
-        return _moved(on_disk, node_id, peers, answers, repo)
-    for answer in answers.values():
-        if answer.history == own and answer.leader not in ("", node_id):
-            return Decision(Action.RUN, f"{answer.leader} leads this timeline")
-    for answer in answers.values():
-        if answer.history is None or not (answer.leader or answer.sole_voter):
+        return _moved(on_disk, node_id, peers, reports, repo)
+    for report in reports.values():
+        if report.history == own and report.leader not in ("", node_id):
+            return Decision(Action.RUN, f"{report.leader} leads this timeline")
+    for report in reports.values():
+        if report.history is None or not (report.leader or report.sole_voter):
             continue
-        kin = history_format.relation(own, answer.history)
+        kin = history_format.relation(own, report.history)
         if kin == "same" or (kin != "foreign" and on_disk.feature_level >= FENCING_LEVEL):
             continue
-        if on_disk.sole_voter or (kin in ("ancestor", "descendant") and answer.leader):
+        if on_disk.sole_voter or (kin in ("ancestor", "descendant") and report.leader):
             return Decision(
                 Action.WAIT,
-                f"{answer.node_id} serves {_name(answer.history)}, and this node is of "
-                f"{_name(own)}{_fork(own, answer.history, kin)}",
-                rejoin(node_id, only_here(own, on_disk.end[1], answer.history)),
+                f"{report.node_id} serves {_name(report.history)}, and this node is of "
+                f"{_name(own)}{_fork(own, report.history, kin)}",
+                rejoin(node_id, only_here(own, on_disk.end[1], report.history)),
             )
     return Decision(Action.RUN, "this node has a vote")
 
 
 def _moved(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> Decision:
     """The others dial a member where the configuration has it. A copy of a member's disk has its vote too,
     and could win an election that the member does not know of."""
     reason = f"this is the disk of member {node_id}, which has moved {on_disk.moved}"
-    remedy = remedy_for_corruption(on_disk, node_id, peers, answers, repo)
-    if any(a.leader for a in answers.values()):
+    remedy = remedy_for_corruption(on_disk, node_id, peers, reports, repo)
+    if any(a.leader for a in reports.values()):
         return Decision(Action.WAIT, reason, f"{remedy}; if this is a copy of its disk: delete it")
     return Decision(Action.WAIT, f"{reason}; its cluster has no leader", remedy)
 
 
 def remedy_for_corruption(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], repo: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], repo: str
 ) -> str:
     """What to do with a member that can't run as it is."""
-    for answer in answers.values():
-        if answer.leader and answer.history is not None:
-            return rejoin(node_id, _only_here(on_disk, answer.history))
-    return remedy_without_leader(on_disk, node_id, peers, answers, repo)
+    for report in reports.values():
+        if report.leader and report.history is not None:
+            return rejoin(node_id, _only_here(on_disk, report.history))
+    return remedy_without_leader(on_disk, node_id, peers, reports, repo)
 
 
 def _only_here(on_disk: DiskState, other: History) -> str:
@@ -298,19 +296,19 @@ def _only_here(on_disk: DiskState, other: History) -> str:
     return only_here(on_disk.history, on_disk.end[1], other) if on_disk.history else ""
 
 
-def was_removed(on_disk: DiskState, node_id: str, answers: Mapping[str, PeerReport]) -> Decision | None:
+def was_removed(on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]) -> Decision | None:
     """WAIT if the cluster has removed this member. A peer of its timeline proves that: it knows a leader, and
     a committed configuration without this node that is not older than the newest one known here. A peer that
     knows a configuration with this node proves the opposite. The node gives nothing up, and asks until
     an operator adds it again (R12)."""
     denying = None
-    for answer in answers.values():
-        if answer.history != on_disk.history or not answer.leader:
+    for report in reports.values():
+        if report.history != on_disk.history or not report.leader:
             continue
-        if node_id in answer.members:
+        if node_id in report.members:
             return None
-        if answer.members_index >= max(1, on_disk.members_index):
-            denying = answer
+        if report.members_index >= max(1, on_disk.members_index):
+            denying = report
     if denying is None:
         return None
     others = ", ".join(sorted(denying.members))
@@ -350,38 +348,38 @@ def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
 
 
 def _form(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], answers: Mapping[str, PeerReport], remedy: str
+    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], remedy: str
 ) -> Decision:
-    """`--bootstrap`, and no peer that answered has a vote. The node decides only when all configured peers
-    have answered."""
-    silent = sorted(peers.keys() - answers)
+    """`--bootstrap`, and no peer that responded has a vote. The node decides only when all configured peers
+    have responded."""
+    silent = sorted(peers.keys() - reports)
     if silent:
         reason = f"waiting for a response from {', '.join(silent)}"
         return Decision(Action.WAIT, reason, remedy)
     everybody = frozenset({node_id, *peers})
-    for answer in answers.values():
-        if answer.peers | {answer.node_id} != everybody:
+    for report in reports.values():
+        if report.peers | {report.node_id} != everybody:
             return Decision(
                 Action.WAIT,
-                f"{answer.node_id} names other peers: {', '.join(sorted(answer.peers))}",
+                f"{report.node_id} names other peers: {', '.join(sorted(report.peers))}",
                 "make `peers` the same on every node",
             )
-    holdings = {node_id: on_disk.data, **{a.node_id: a.data for a in answers.values()}}
-    given_up = {node_id: on_disk.given_up, **{a.node_id: a.given_up for a in answers.values()}}
-    if not any(holdings.values()) and any(given_up.values()):
+    contents = {node_id: on_disk.data, **{a.node_id: a.data for a in reports.values()}}
+    given_up = {node_id: on_disk.given_up, **{a.node_id: a.given_up for a in reports.values()}}
+    if not any(contents.values()) and any(given_up.values()):
         listed = ", ".join(n for n, old in sorted(given_up.items()) if old)
         reason = f"no configured node has data, but {listed} set its state aside"
         return Decision(Action.WAIT, reason, remedy)
-    if not any(holdings.values()) and on_disk.log_alone:
+    if not any(contents.values()) and on_disk.log_alone:
         refusal = adopt.leftover_log_error(on_disk.data_dir)
         return Decision(Action.REFUSE, refusal.message, refusal.remedy)
-    if not any(holdings.values()) and (logs := [a for _, a in sorted(answers.items()) if a.log_alone]):
+    if not any(contents.values()) and (logs := [a for _, a in sorted(reports.items()) if a.log_alone]):
         refusal = adopt.leftover_log_error(logs[0].data_dir)
         return Decision(Action.WAIT, f"on {logs[0].node_id}, {refusal.message}", f"there, {refusal.remedy}")
-    if not any(holdings.values()):
+    if not any(contents.values()):
         return _smallest(node_id, everybody, Action.FORM, "no configured node has data")
-    listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(holdings.items()))
-    if not all(holdings.values()) or len({d[:3] for d in holdings.values() if d}) > 1:
+    listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(contents.items()))
+    if not all(contents.values()) or len({d[:3] for d in contents.values() if d}) > 1:
         reason = f"the nodes hold different data: {listed}"
         return Decision(Action.WAIT, reason, remedy)
     return _smallest(node_id, everybody, Action.ADOPT, f"every configured node holds the same data: {listed}")
@@ -406,7 +404,7 @@ def _name(history: History | None) -> str:
 
 def with_remedy(error: Corrupt, on_disk: DiskState, node_id: str, repo: str) -> Corrupt:
     """The error because of which a node that is alone can't be opened, with what a person can do."""
-    remedy = begin(_holdings(on_disk, node_id, {}), repo)
+    remedy = begin(_node_states(on_disk, node_id, {}), repo)
     return error if error.remedy else Corrupt(error.message, remedy=remedy, detail=error.detail)
 
 
@@ -485,7 +483,7 @@ def _newest_configuration(
 def _segments_behind(disk: Disk, paths: Paths, manifest: Manifest) -> list[str]:
     """The segments that may have entries after the manifest's index, in order."""
     parsed = ((name, names.parse_segment(name)) for name in disk.list(paths.wal))
-    own = [(name, found[1]) for name, found in parsed if found and found[0] == manifest.history.timeline]
+    own = [(name, parts[1]) for name, parts in parsed if parts and parts[0] == manifest.history.timeline]
     ended = sum(first_index <= manifest.point.index + 1 for _, first_index in own[1:])
     return [f"{paths.wal}/{name}" for name, _ in own[ended:]]
 
@@ -512,8 +510,8 @@ def _newest_manifest(disk: Disk, paths: Paths) -> Manifest | None:
     with contextlib.suppress(NeumannError, FileNotFoundError):  # `_unreadable` reports that
         timeline = read_identity(disk, paths).timeline
     with contextlib.suppress(NeumannError, FileNotFoundError):
-        found = [data.manifest for data in adopt.find_data(disk, paths)]
-        return next((one for one in found if timeline in (None, one.history.timeline)), manifest)
+        manifests = [data.manifest for data in adopt.find_data(disk, paths)]
+        return next((one for one in manifests if timeline in (None, one.history.timeline)), manifest)
     return manifest
 
 
@@ -526,7 +524,7 @@ def _member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:
         return DiskState(vote=True, history=History(identity.cluster_id, (first,)))
     node_id = _node_id(disk, paths) or node_id
     newest = _newest_configuration(disk, paths, manifest, node_id, address)
-    found = DiskState(
+    state = DiskState(
         vote=True,
         sole_voter=newest.voters == (node_id,),
         other_voters=tuple(voter for voter in newest.voters if voter != node_id),
@@ -536,5 +534,5 @@ def _member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:
     )
     own = newest.member(node_id)
     if own is None or address in ("", own.address) or len(newest.members) == 1:
-        return found
-    return found._replace(moved=f"from {own.address} to {address}")
+        return state
+    return state._replace(moved=f"from {own.address} to {address}")

@@ -1,6 +1,6 @@
 """What a node reports about itself: cluster-info, cluster-status and the numbers for /metrics.
 
-The answers are dictionaries that fit in JSON, with digests in hex and times in ISO 8601, UTC. Metrics have
+The results are dictionaries that fit in JSON, with digests in hex and times in ISO 8601, UTC. Metrics have
 their names from server/metrics.py without the prefix; one with a label is a mapping from the label's value.
 server/metrics.py exports them.
 """
@@ -98,11 +98,11 @@ def snapshot_info(manifest: Manifest, digest: bytes) -> dict[str, Any]:
     }
 
 
-def member_lines(replica: Replica) -> list[dict[str, Any]]:
+def member_statuses(replica: Replica) -> list[dict[str, Any]]:
     """One dictionary for each member, as this node knows it. The leader knows most."""
     raft, now = replica.raft, replica.env.clock.monotonic_ns()
     own, successors = replica.identity.node_id, replica.peers.successors
-    lines: list[dict[str, Any]] = []
+    members: list[dict[str, Any]] = []
     for m in raft.configuration.members:
         progress = raft.progress.get(m.node_id)
         state = replica.peers.states.get(m.node_id)
@@ -111,7 +111,7 @@ def member_lines(replica: Replica) -> list[dict[str, Any]]:
             match = progress.match_index
         free = replica.space.free_bytes if m.node_id == own else state.status.free_bytes if state else None
         heard = 0.0 if m.node_id == own else (now - state.heard_ns) / 1e9 if state else None
-        lines.append(
+        members.append(
             {
                 "node_id": m.node_id,
                 "role": "leader" if m.node_id == raft.leader else m.role,
@@ -125,7 +125,7 @@ def member_lines(replica: Replica) -> list[dict[str, Any]]:
                 "free_bytes": free,
             }
         )
-    return lines
+    return members
 
 
 def protection_status(replica: Replica) -> ProtectionStatus | None:
@@ -190,13 +190,13 @@ def own_problems(replica: Replica) -> list[Problem]:
 
 
 def heard_lately(replica: Replica) -> set[str]:
-    """This leader, and the members that have answered it within three election timeouts. A member that has
+    """This leader, and the members that have replied to it within three election timeouts. A member that has
     given up its state (node/rejoin.py) does not count."""
     now = replica.env.clock.monotonic_ns()
     fresh_ns = _FRESH_TIMEOUTS * replica.config.raft.election_timeout_ms * 1_000_000
     heard = {n for n, state in replica.peers.states.items() if now - state.heard_ns <= fresh_ns}
-    answered = {n for n, progress in replica.raft.progress.items() if progress.incarnation is not None}
-    return (heard & answered) | {replica.identity.node_id}
+    responded = {n for n, progress in replica.raft.progress.items() if progress.incarnation is not None}
+    return (heard & responded) | {replica.identity.node_id}
 
 
 def voters_configured(replica: Replica) -> int:
@@ -208,8 +208,7 @@ def voters_configured(replica: Replica) -> int:
 
 
 def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[str, Any]:
-    """The answer of cluster-status, from what the leader knows. Without `archiver` it says less about the
-    archive."""
+    """The status as the leader knows it. Without `archiver` it has fewer fields about the archive."""
     protection = protection_status(replica)
     raft, state = replica.raft, replica.state
     return {
@@ -222,7 +221,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
         "commit_index": raft.commit_index,
         "applied_index": replica.applier.applied_index,
         "voters_wanted": voters_configured(replica),
-        "members": member_lines(replica),
+        "members": member_statuses(replica),
         "archive": {"on": state.archiving.on, "through": state.archiving.through}
         if archiver is None
         else archive_status(replica, archiver, protection),

@@ -48,7 +48,7 @@ class Watching:
         self._calls = Slots(limits.watchers_max, "watchers_max")
         self._reads = reads
 
-    async def answer(self, params: Sequence[Any]) -> Page:
+    async def respond(self, params: Sequence[Any]) -> Page:
         """The RPC method `watch`: changes, and the index up to which they are complete."""
         match params:
             case (

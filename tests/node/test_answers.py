@@ -30,7 +30,7 @@ from tests.support.nodes import (
 ROW = row_key("t", "a")
 
 
-async def test_a_node_that_has_failed_answers(tmp_path: Path) -> None:
+async def test_a_failed_node_responds(tmp_path: Path) -> None:
     """Bug: requests after the failure were queued for a leader that would never propose again."""
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
@@ -89,7 +89,7 @@ async def test_forwarded_writes_are_bounded(tmp_path: Path) -> None:
         await following.stop()
 
 
-async def test_a_leader_hands_over_and_still_answers_before_it_stops(tmp_path: Path) -> None:
+async def test_a_leader_hands_over_and_still_serves_before_it_stops(tmp_path: Path) -> None:
     """Bug: the program closed all connections first. So at a planned stop, clients did not learn the outcome
     of any write under way."""
     async with cluster(tmp_path) as running:
@@ -109,11 +109,14 @@ async def test_an_error_between_the_core_and_the_log_ends_the_replica(tmp_path: 
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
         assert replica is not None
-        with unhandled_errors() as told, patch.object(replica.wal, "stage", side_effect=AssertionError("no")):
+        with (
+            unhandled_errors() as unhandled,
+            patch.object(replica.wal, "stage", side_effect=AssertionError("no")),
+        ):
             async with asyncio.timeout(5.0):
                 with pytest.raises(OutcomeUnknown):
                     await node.write(put("a"))
-        assert [str(one["exception"]) for one in told] == ["no"]
+        assert [str(one["exception"]) for one in unhandled] == ["no"]
         with pytest.raises(Unavailable, match="the node stops: no"):
             await node.write(put("b"))
         assert node.failed.done()
@@ -125,11 +128,14 @@ async def test_an_error_in_the_core_ends_the_replica(tmp_path: Path, given: str)
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
         assert replica is not None
-        with unhandled_errors() as told, patch.object(replica.raft, given, side_effect=AssertionError("no")):
+        with (
+            unhandled_errors() as unhandled,
+            patch.object(replica.raft, given, side_effect=AssertionError("no")),
+        ):
             async with asyncio.timeout(5.0):
                 await asyncio.gather(node.write(put("a")), return_exceptions=True)
                 await asyncio.shield(node.failed)
-        assert {str(one["exception"]) for one in told} == {"no"}
+        assert {str(one["exception"]) for one in unhandled} == {"no"}
 
 
 async def test_an_error_while_framing_writes_ends_the_replica(tmp_path: Path) -> None:
@@ -139,13 +145,13 @@ async def test_an_error_while_framing_writes_ends_the_replica(tmp_path: Path) ->
         replica = node.replica
         assert replica is not None
         with (
-            unhandled_errors() as told,
+            unhandled_errors() as unhandled,
             patch.object(replica.raft, "propose", side_effect=AssertionError("no")),
         ):
             async with asyncio.timeout(5.0):
                 with pytest.raises((OutcomeUnknown, Unavailable)):
                     await node.write(put("a"))
-        assert [str(one["exception"]) for one in told] == ["no"]
+        assert [str(one["exception"]) for one in unhandled] == ["no"]
         assert node.failed.done()
 
 
@@ -156,9 +162,9 @@ async def test_an_error_at_the_start_of_a_round_of_reads_ends_the_replica(tmp_pa
         replica = node.replica
         assert replica is not None
         refused = patch.object(replica.raft, "read_index", side_effect=AssertionError("no"))
-        with unhandled_errors() as told, refused:
+        with unhandled_errors() as unhandled, refused:
             async with asyncio.timeout(5.0):
                 with pytest.raises(Unavailable):
                     await node.barrier()
-        assert [str(one["exception"]) for one in told] == ["no"]
+        assert [str(one["exception"]) for one in unhandled] == ["no"]
         assert node.failed.done()

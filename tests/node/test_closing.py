@@ -15,35 +15,35 @@ from neumann.wal import TwoSlotFile
 from tests.support.nodes import config_of, leads, one_node, start, until, write_rows
 
 
-def _failing(what: str, told: list[str]) -> Any:
+def _failing(what: str, calls: list[str]) -> Any:
     async def end() -> None:
-        told.append(what)
+        calls.append(what)
         raise OSError(what)
 
     return end
 
 
 async def test_all_parts_are_closed_and_the_first_error_is_raised(caplog: pytest.LogCaptureFixture) -> None:
-    told: list[str] = []
+    calls: list[str] = []
     with pytest.raises(OSError, match="first"):
-        await end_all(lambda: told.append("good"), _failing("first", told), _failing("second", told))
-    assert told == ["good", "first", "second"]
+        await end_all(lambda: calls.append("good"), _failing("first", calls), _failing("second", calls))
+    assert calls == ["good", "first", "second"]
     assert "second" in caplog.text and "first" not in caplog.text
     with pytest.raises(KeyError):
-        await end_all(_failing("third", told), failed=KeyError())
-    assert told[3:] == ["third"]
-    await end_all(lambda: told.append("last"))
-    assert told[4:] == ["last"]
+        await end_all(_failing("third", calls), failed=KeyError())
+    assert calls[3:] == ["third"]
+    await end_all(lambda: calls.append("last"))
+    assert calls[4:] == ["last"]
 
 
 async def test_a_cancelled_close_still_closes_the_other_parts() -> None:
-    told: list[str] = []
-    task = asyncio.create_task(end_all(lambda: asyncio.sleep(60), lambda: told.append("second")))
+    calls: list[str] = []
+    task = asyncio.create_task(end_all(lambda: asyncio.sleep(60), lambda: calls.append("second")))
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert told == ["second"]
+    assert calls == ["second"]
 
 
 async def test_a_node_is_closed_even_if_parts_fail_to_close(
@@ -53,19 +53,19 @@ async def test_a_node_is_closed_even_if_parts_fail_to_close(
     its log had no mark of an orderly end."""
     config = config_of(tmp_path)
     running = await start(config)
-    node, told = running.node, list[str]()
+    node, calls = running.node, list[str]()
     await until(lambda: leads(node), "it leads")
     await write_rows(node, range(3))
     replica = node.replica
     assert replica is not None
     archiving = replica.archiving
-    monkeypatch.setattr(replica.scrub, "stop", _failing("the scrub", told))
+    monkeypatch.setattr(replica.scrub, "stop", _failing("the scrub", calls))
     with monkeypatch.context() as patch:
-        patch.setattr(archiving, "close", _failing("the archive", told))
+        patch.setattr(archiving, "close", _failing("the archive", calls))
         with pytest.raises(StorageFailed, match="the archive"):
             await running.stop()
     await archiving.close()
-    assert told == ["the archive", "the scrub"] and node.replica is None
+    assert calls == ["the archive", "the scrub"] and node.replica is None
     marks = TwoSlotFile(
         node.env.disk, node.paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark
     )

@@ -45,7 +45,7 @@ async def test_both_ways_on(tmp_path: Path, *, takes_backup: bool) -> None:
         assert len(await keys_of(node)) == (10 if takes_backup else 30)
 
 
-async def test_a_whole_copy_and_a_damaged_pair_are_no_backup(tmp_path: Path) -> None:
+async def test_a_complete_copy_and_a_corrupt_pair_are_not_a_backup(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     data = Path(config.node.data_dir)
     async with one_node(config) as node:

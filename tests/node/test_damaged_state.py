@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support.nodes import cluster, leads, start, until, write_rows
 
 
-async def test_a_node_says_that_its_state_is_damaged(tmp_path: Path) -> None:
+async def test_a_node_reports_that_its_state_is_corrupt(tmp_path: Path) -> None:
     """Bug: it ran, because a start does not read every table. All nodes then advised to begin a cluster with
     its state, which init-cluster refused."""
     async with cluster(tmp_path) as running:
@@ -47,7 +47,7 @@ async def test_a_node_that_can_not_open_its_tables_does_not_count_as_a_voter(tmp
     alone = await start(own)
     try:
         await until(lambda: "is missing" in alone.node.serving()[1], "it looks for its table")
-        said = alone.node.host.who()
-        assert said["vote"] and not said["votes"]
+        report = alone.node.host.who()
+        assert report["vote"] and not report["votes"]
     finally:
         await alone.stop()

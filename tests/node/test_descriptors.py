@@ -29,7 +29,7 @@ def _open() -> set[int]:
     return set(map(int, os.listdir("/proc/self/fd")))
 
 
-async def test_a_store_goes_on_when_there_are_descriptors_again(tmp_path: Path) -> None:
+async def test_a_store_resumes_when_there_are_descriptors_again(tmp_path: Path) -> None:
     """Bug: the next segment or table could not be opened, and the store refused everything from then on."""
     config = Config(wal=WalConfig(segment_bytes_max=4096))
     async with EmbeddedStore(str(tmp_path), config) as db:

@@ -49,15 +49,15 @@ class Leader:
         self.has_ended = False
         self.writes = 0
 
-    def answer(self) -> PeerReport:
+    def report(self) -> PeerReport:
         ended = self.has_ended or (self.meeting is not None and self.meeting.is_lost)
         return PeerReport(f"n{self.history.timeline.counter}", history=self.history, leader="n", ended=ended)
 
-    def hear(self, answers: dict[str, PeerReport]) -> None:
+    def hear(self, reports: dict[str, PeerReport]) -> None:
         if self.has_ended:
             return
-        self.meeting = fencing.meet(self.history, answers, self.meeting)
-        others = fencing.other_timelines(self.history, answers)
+        self.meeting = fencing.meet(self.history, reports, self.meeting)
+        others = fencing.other_timelines(self.history, reports)
         self.has_ended = fencing.winner(self.history, self.gaps, others) is not None
         self.has_ended |= self.meeting is not None and self.meeting.is_over
         self.writes += self.meeting is None
@@ -67,10 +67,10 @@ def remaining(leaders: Sequence[Leader], reaches: Callable[[int, int, int], bool
     """The numbers of the lines that still run in the end. `reaches`: (round, who asks, who is asked). All ask
     at the same moment."""
     for number in range(ROUNDS):
-        said = [leader.answer() for leader in leaders]
-        for asks, leader in enumerate(leaders):
-            answers = [a for i, a in enumerate(said) if i != asks and reaches(number, asks, i)]
-            leader.hear({answer.node_id: answer for answer in answers})
+        all_reports = [leader.report() for leader in leaders]
+        for prober, leader in enumerate(leaders):
+            reports = [a for i, a in enumerate(all_reports) if i != prober and reaches(number, prober, i)]
+            leader.hear({report.node_id: report for report in reports})
     return [leader.history.timeline.counter for leader in leaders if not leader.has_ended]
 
 
@@ -79,7 +79,7 @@ RESTORED = [TermGap(at("9:59"), at("10:05:01"))]
 
 
 @pytest.mark.parametrize("started", ["10:04:57", "10:05", "10:05:03", "14:00"])
-def test_a_restore_takes_over_a_cluster_that_stood_still(started: str) -> None:
+def test_a_restore_takes_over_an_offline_cluster(started: str) -> None:
     """n2 and n3 were down, or paused and stepped down, from 10:00 on. They come back a moment before the
     restore, with it, or after it."""
     old = Leader(1, 0, terms(("8:00", "10:00"), (started, "15:00")))
@@ -126,7 +126,7 @@ def test_many_elections_do_not_turn_downtime_into_activity(restore: str, survivo
     assert remaining([Leader(1, 0, gaps), Leader(2, at(restore), RESTORED)]) == [survivor]
 
 
-def test_three_lines_that_would_each_give_way_to_another() -> None:
+def test_three_timelines_that_would_fence_each_other() -> None:
     """Line 1 stood still when 2 was made, and 2 when 3 was made; but 1 ran when 3 was made."""
     first = Leader(1, 0, terms(("8:00", "10:00"), ("10:10", "14:00")))
     second = Leader(2, at("10:05"), [*RESTORED, TermGap(at("10:50"), at("11:20"))])
@@ -135,15 +135,15 @@ def test_three_lines_that_would_each_give_way_to_another() -> None:
 
 @pytest.mark.parametrize("asks", [0, 1])
 @pytest.mark.parametrize("ran_on", [False, True])
-def test_a_link_that_works_one_way_only(asks: int, ran_on: bool) -> None:
+def test_a_link_that_works_one_way_only(prober: int, ran_on: bool) -> None:
     """The lower line ends if it can ask, and stood still. The higher one ends after a while if it can ask.
     Only a higher line that can't ask does not hear that it has lost."""
     old = Leader(1, 0, terms(("8:00", "14:00") if ran_on else ("11:00", "14:00")))
-    left = remaining([old, Leader(2, at("10:05"), RESTORED)], lambda _, who, __: who == asks)
-    assert left == ([1] if asks == 1 else [1, 2] if ran_on else [2])
+    left = remaining([old, Leader(2, at("10:05"), RESTORED)], lambda _, who, __: who == prober)
+    assert left == ([1] if prober == 1 else [1, 2] if ran_on else [2])
 
 
-def test_a_link_that_flaps_does_not_let_the_higher_line_write() -> None:
+def test_a_link_that_flaps_does_not_let_the_higher_timeline_write() -> None:
     old, restored = Leader(1, 0, terms(("8:00", "14:00"))), Leader(2, at("10:05"), RESTORED)
     assert remaining([old, restored], lambda number, *_: number % 4 == 0) == [1]
     assert not restored.writes
@@ -155,13 +155,13 @@ def test_a_peer_that_is_silent_for_long_is_not_waited_for() -> None:
     assert restored.writes
 
 
-def test_who_has_no_leader_or_is_of_another_cluster_is_no_line_beside() -> None:
-    own, other = Leader(1, 0, []), Leader(2, 5, []).answer()
+def test_a_leaderless_or_foreign_peer_is_not_a_rival_timeline() -> None:
+    own, other = Leader(1, 0, []), Leader(2, 5, []).report()
     assert fencing.other_timelines(own.history, {"n2": other})
     assert other.history is not None
     stranger = other.history._replace(cluster_id=b"o" * 16)
-    for answer in (other._replace(leader=""), other._replace(history=stranger), other._replace(ended=True)):
-        assert not fencing.other_timelines(own.history, {"n2": answer})
+    for report in (other._replace(leader=""), other._replace(history=stranger), other._replace(ended=True)):
+        assert not fencing.other_timelines(own.history, {"n2": report})
 
 
 _times = st.integers(0, 1000)
@@ -169,7 +169,7 @@ _gaps = st.lists(_times, max_size=8).map(lambda t: [*map(TermGap, *[iter(sorted(
 
 
 @given(st.lists(st.tuples(_times, _gaps), min_size=1, max_size=5))
-def test_exactly_one_of_any_lines_remains(drawn: list[tuple[int, list[TermGap]]]) -> None:
+def test_exactly_one_timeline_remains(drawn: list[tuple[int, list[TermGap]]]) -> None:
     """Whatever their logs say, and whenever they were made."""
     leaders = [Leader(number, made_ns, gaps) for number, (made_ns, gaps) in enumerate(drawn, 1)]
     assert len(remaining(leaders)) == 1
@@ -177,7 +177,7 @@ def test_exactly_one_of_any_lines_remains(drawn: list[tuple[int, list[TermGap]]]
 
 @pytest.mark.parametrize("first", range(2 * LIMIT_ROUNDS))
 @pytest.mark.parametrize("last", [1, 50])
-def test_two_lines_never_end_for_each_other(first: int, last: int) -> None:
+def test_two_timelines_never_end_for_each_other(first: int, last: int) -> None:
     """Whenever the lower one can ask at last, and for how many rounds: the higher one may be about to end."""
     old, restored = Leader(1, 0, terms(("11:00", "14:00"))), Leader(2, at("10:05"), RESTORED)
-    assert len(remaining([old, restored], lambda n, asks, _: asks == 1 or 0 <= n - first < last)) == 1
+    assert len(remaining([old, restored], lambda n, prober, _: prober == 1 or 0 <= n - first < last)) == 1

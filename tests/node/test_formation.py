@@ -21,21 +21,21 @@ from tests.support.histories import Cluster, copy_tree
 from tests.support.nodes import config_of, configs_of, one_node, start, until
 
 
-async def test_a_shortened_answer_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_truncated_report_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a shortened answer ended the node that had asked."""
     first, second = configs_of(tmp_path, 2)
-    asked = await start(first)
+    probed = await start(first)
     try:
-        formation = asked.node.host.formation
-        said = asked.node.host.who()
-        monkeypatch.setattr(formation, "who", lambda *_: said | {"data": ["1-51d0c3a29f5b7e11"]})
-        asking = await start(second)
+        formation = probed.node.host.formation
+        report = probed.node.host.who()
+        monkeypatch.setattr(formation, "who", lambda *_: report | {"data": ["1-51d0c3a29f5b7e11"]})
+        probing = await start(second)
         try:
-            assert "waiting for a response from n1" in asking.node.serving()[1]
+            assert "waiting for a response from n1" in probing.node.serving()[1]
         finally:
-            await asking.stop()
+            await probing.stop()
     finally:
-        await asked.stop()
+        await probed.stop()
 
 
 async def test_a_joining_node_keeps_nothing_of_an_interrupted_formation(tmp_path: Path) -> None:
@@ -79,13 +79,13 @@ def test_a_repeated_formation_survives_a_power_failure() -> None:
 async def test_a_data_directory_that_is_none(tmp_path: Path, is_link: bool, name: str) -> None:
     """Bug: it said "lock: Not a directory", with the exit code after which systemd starts a node again."""
     root = tmp_path / "data"
-    place = root / name
+    directory = root / name
     if name:
         root.mkdir()
     if is_link:
-        place.symlink_to(tmp_path / "gone")
+        directory.symlink_to(tmp_path / "gone")
     else:
-        place.write_text("")
+        directory.write_text("")
     with pytest.raises(RefusedByState, match=r"is not a directory: .*; name a directory"):
         await Node.start(config_of(root), real_env(), bootstrap=True)
 

@@ -63,9 +63,9 @@ async def test_a_clone_with_the_settings_of_production_does_not_archive(
             status = await node.status()
             assert status["verdict"] == "DEGRADED" and "archive-check --begin" in status["remedy"]
             assert (status["archive"]["state"], archiving(node)) == ("off", (False, 0))
-            for asked in (node.archive_check(5.0), node.archive_flush(5.0)):
+            for request in (node.archive_check(5.0), node.archive_flush(5.0)):
                 with pytest.raises(RefusedByState, match="archiving is held") as refused:
-                    await asked
+                    await request
                 assert "archive-check --begin" in refused.value.remedy
     assert listed(archive_in(tmp_path)) == before
     async with one_node(config_of(tmp_path, "clone")) as node:

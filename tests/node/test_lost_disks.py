@@ -16,26 +16,26 @@ from neumann.runtime import real_env
 from tests.support.nodes import config_of, leads, until
 
 
-def protected(root: Path, place: Path) -> Config:
-    return replace(config_of(root), backup=BackupConfig(repo=str(place), protect=str(place)))
+def protected(root: Path, repo: Path) -> Config:
+    return replace(config_of(root), backup=BackupConfig(repo=str(repo), protect=str(repo)))
 
 
 async def test_no_empty_cluster_begins_beside_the_backups_of_the_old_one(tmp_path: Path) -> None:
     """Bug: it began, took writes, and the old cluster had to be brought back beside it."""
-    place = tmp_path / "Bob's backups"
-    (place / "wal").mkdir(parents=True)
-    (place / "wal" / "00000001-51d0c3a29f5b7e11.history").write_bytes(b"x")
-    node = await Node.start(protected(tmp_path, place), real_env(), bootstrap=True)
+    repo = tmp_path / "Bob's backups"
+    (repo / "wal").mkdir(parents=True)
+    (repo / "wal" / "00000001-51d0c3a29f5b7e11.history").write_bytes(b"x")
+    node = await Node.start(protected(tmp_path, repo), real_env(), bootstrap=True)
     try:
         await until(lambda: "has backups of a cluster" in node.serving()[1], "it waits")
-        command = ["neumann-admin", "restore", "--repo", str(place), "--until", "latest"]
+        command = ["neumann-admin", "restore", "--repo", str(repo), "--until", "latest"]
         assert shlex.split(node.serving()[2])[2:8] == command
         assert not node.host.on_disk.vote
     finally:
         await node.stop()
 
 
-async def test_a_place_that_can_not_be_read_is_not_taken_for_an_empty_one(
+async def test_an_unreadable_repository_is_not_taken_for_an_empty_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     env: Env = real_env()
@@ -47,7 +47,7 @@ async def test_a_place_that_can_not_be_read_is_not_taken_for_an_empty_one(
         return []
 
     monkeypatch.setattr(env.backends, "list", listed)
-    monkeypatch.setattr("neumann.node.host._LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr("neumann.node.host._REPOSITORY_RETRY_S", 0.05)
     node = await Node.start(protected(tmp_path, tmp_path / "place"), env, bootstrap=True)
     try:
         await until(lambda: "can't be read" in node.serving()[1], "it waits")

@@ -56,53 +56,53 @@ def _heard(one: Running) -> set[str]:
 
 
 async def _roles(one: Running) -> dict[str, str]:
-    return {line["node_id"]: line["role"] for line in (await one.node.members())["members"]}
+    return {member["node_id"]: member["role"] for member in (await one.node.members())["members"]}
 
 
 async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
-        asked = _followers(running)[0].node
-        await write_rows(asked, range(20))
+        follower = _followers(running)[0].node
+        await write_rows(follower, range(20))
         (port,) = free_ports(1)
         address = f"127.0.0.1:{port}"
-        said = await asked.member_add("n4", address, learner=True)
-        line = next(line for line in said["members"] if line["node_id"] == "n4")
-        assert (line["role"], line["joined"], said["voters_wanted"]) == ("learner", False, 3)
+        result = await follower.member_add("n4", address, learner=True)
+        member = next(member for member in result["members"] if member["node_id"] == "n4")
+        assert (member["role"], member["joined"], result["voters_wanted"]) == ("learner", False, 3)
         with pytest.raises(RefusedByState, match="not joined"):
-            await asked.member_promote("n4")
+            await follower.member_promote("n4")
         with pytest.raises(RefusedByState, match="n4 is a learner already"):
-            await asked.member_add("n4", address)
+            await follower.member_add("n4", address)
         with pytest.raises(RefusedByState, match="address of n4"):
-            await asked.member_add("n5", address)
-        config = config_of(tmp_path, "n4", {**asked.config.node.peers, "n4": address})
+            await follower.member_add("n5", address)
+        config = config_of(tmp_path, "n4", {**follower.config.node.peers, "n4": address})
         running.append(await start(config))
         await until(lambda: running[-1].node.replica is not None, "it has joined")
         await until(lambda: running[-1].node.applied_index > 0, "it applies")
         await _caught_up(running, "n4")
         assert (await _roles(running[0]))["n4"] == "learner", "it is held"
-        said = await running[-1].node.member_promote("n4")
-        assert sum(line["role"] in ("leader", "voter") for line in said["members"]) == 4
+        result = await running[-1].node.member_promote("n4")
+        assert sum(member["role"] in ("leader", "voter") for member in result["members"]) == 4
         with pytest.raises(RefusedByState, match="voter already"):
-            await asked.member_promote("n4")
-        said = await asked.member_remove("n4")
-        assert list(said["removed"]) == ["n4"] and "n4" not in await _roles(running[0])
+            await follower.member_promote("n4")
+        result = await follower.member_remove("n4")
+        assert list(result["removed"]) == ["n4"] and "n4" not in await _roles(running[0])
         await until(
             lambda: "n4 was removed" in running[-1].node.serving()[1], "it says why it does not serve"
         )
         with pytest.raises(Unavailable, match="n4 was removed"):
             await running[-1].node.write(put("x"))
-        await write_rows(asked, range(20, 30))
-        await asked.member_add("n4", address)
+        await write_rows(follower, range(20, 30))
+        await follower.member_add("n4", address)
         await until(lambda: running[-1].node.serving()[0], "taken in again, with the disk that it has")
         assert await keys_of(running[-1].node) == [f"{n:05d}" for n in range(30)]
 
 
-async def test_a_leader_that_is_removed_hands_over_and_says_why_it_does_not_serve(tmp_path: Path) -> None:
+async def test_a_leader_that_is_removed_hands_over_and_reports_why_it_does_not_serve(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leader = _leader(running)
         rest = _followers(running)
-        said = await rest[0].node.member_remove(_id(leader))
-        assert list(said["removed"]) == [_id(leader)]
+        result = await rest[0].node.member_remove(_id(leader))
+        assert list(result["removed"]) == [_id(leader)]
         await until(lambda: any(leads(one.node) for one in rest), "another leads")
         await until(lambda: "was removed" in leader.node.serving()[1], "it says why")
         assert set(await _roles(rest[1])) == {_id(one) for one in rest}
@@ -117,13 +117,13 @@ async def test_a_leader_that_is_removed_hands_over_and_says_why_it_does_not_serv
 async def test_leader_transfer_makes_the_wanted_voter_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         for heir in _followers(running):
-            said = await heir.node.leader_transfer(_id(heir))
-            assert said["leader"] == _id(heir)
+            result = await heir.node.leader_transfer(_id(heir))
+            assert result["leader"] == _id(heir)
             await until(lambda heir=heir: leads(heir.node), "it leads")  # type: ignore[misc]
         assert (await heir.node.leader_transfer(_id(heir)))["leader"] == _id(heir)
 
 
-async def test_a_transfer_goes_on_at_the_node_that_won_the_election(tmp_path: Path) -> None:
+async def test_a_transfer_continues_at_the_node_that_won_the_election(tmp_path: Path) -> None:
     """Bug: another node won the election. The old leader already followed it, but went on waiting for the
     wanted one until the request timed out."""
     async with cluster(tmp_path) as running:
@@ -133,8 +133,8 @@ async def test_a_transfer_goes_on_at_the_node_that_won_the_election(tmp_path: Pa
         transfer_to = replica.raft.transfer_to
         with patch.object(replica.raft, "transfer_to", lambda _: transfer_to(_id(winner))):
             async with asyncio.timeout(10.0):
-                said = await wanted.node.leader_transfer(_id(wanted), timeout_s=60.0)
-        assert said["leader"] == _id(wanted)
+                result = await wanted.node.leader_transfer(_id(wanted), timeout_s=60.0)
+        assert result["leader"] == _id(wanted)
 
 
 async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None:
@@ -185,8 +185,8 @@ async def test_a_removal_that_would_leave_no_majority_is_refused(tmp_path: Path)
         await until(lambda: _id(lost) not in _heard(leader), "it is silent")
         with pytest.raises(RefusedByState, match="only 1 of 2 voters"):
             await left.node.member_remove(_id(left))
-        said = await left.node.member_remove(_id(lost))
-        assert list(said["removed"]) == [_id(lost)]
+        result = await left.node.member_remove(_id(lost))
+        assert list(result["removed"]) == [_id(lost)]
 
 
 async def test_without_auto_promote_a_learner_waits_for_the_operator(tmp_path: Path) -> None:
@@ -201,8 +201,8 @@ async def test_without_auto_promote_a_learner_waits_for_the_operator(tmp_path: P
         )
         await _caught_up(running, "n2")
         assert (await _roles(running[1]))["n2"] == "learner"
-        said = await running[1].node.member_promote("n2")
-        assert [line["role"] for line in said["members"]] == ["leader", "voter"]
+        result = await running[1].node.member_promote("n2")
+        assert [member["role"] for member in result["members"]] == ["leader", "voter"]
     finally:
         for one in running:
             await one.stop()

@@ -51,7 +51,7 @@ def test_a_member_that_moved_rejoins() -> None:
     assert decision.remedy.startswith("neumann-admin rejoin ")
 
 
-def test_where_all_moved_the_newest_log_goes_on() -> None:
+def test_the_newest_log_wins_if_all_nodes_moved() -> None:
     behind = PeerReport("n2", vote=True, history=OLD, end=(3, 39), votes=False)
     ahead = PeerReport("n3", vote=True, history=OLD, end=(4, 7), votes=False)
     decision = choose(MOVED, behind, ahead)
@@ -104,7 +104,7 @@ async def test_a_copy_of_a_members_disk_does_not_take_its_place(tmp_path: Path) 
             await copy.stop()
 
 
-async def test_a_move_is_noticed_behind_a_damaged_manifest(tmp_path: Path) -> None:
+async def test_a_move_is_noticed_despite_a_corrupt_manifest(tmp_path: Path) -> None:
     """Bug: without its newest manifest the node took itself for one that had not moved. It ran, and led where
     the others could not reach it."""
     async with cluster(tmp_path) as running:

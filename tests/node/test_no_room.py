@@ -65,9 +65,9 @@ async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, be
         assert leader is not None and before is not None
         await until(lambda: "n3" in leader.membership.spares(), "it can be spared")
         disk.no_room = "/aside/" if begun else names.RESTORE_JOURNAL
-        with pytest.raises(DiskFull, match="not enough disk space") as told:
+        with pytest.raises(DiskFull, match="not enough disk space") as raised:
             await node.rejoin()
-        assert "rejoin again" in told.value.remedy
+        assert "rejoin again" in raised.value.remedy
         if begun:
             with pytest.raises(DiskFull, match="not enough disk space"):
                 await node.rejoin()

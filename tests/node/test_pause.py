@@ -31,7 +31,7 @@ async def test_resume_reports_the_index_of_the_pause_after_a_restart(tmp_path: P
         assert written < paused["index"] <= resumed["unchanged_since"] <= made["index"]
 
 
-async def test_a_new_leader_applies_its_log_before_it_judges_a_pause(
+async def test_a_new_leader_applies_its_log_before_it_evaluates_a_pause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: a new leader had the pause in its log, but had not applied it yet, and reported that there was
@@ -63,8 +63,8 @@ async def test_nothing_is_removed_during_a_pause(tmp_path: Path) -> None:
             await node.write(put(str(key)))
             await node.snapshot()
         await node.pause_writes(max_s=60)
-        found = {*disk.list(paths.store), *disk.list(paths.wal)}
-        before = {name for name in found if not name.endswith(names.TEMPORARY)}
+        files = {*disk.list(paths.store), *disk.list(paths.wal)}
+        before = {name for name in files if not name.endswith(names.TEMPORARY)}
         for _ in range(3):
             await node.snapshot()
         assert before <= {*disk.list(paths.store), *disk.list(paths.wal)}

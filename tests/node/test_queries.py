@@ -69,12 +69,12 @@ async def test_a_query_times_out_and_does_not_block_the_event_loop(tmp_path: Pat
     config = config_of(tmp_path)
     config = replace(config, limits=LimitsConfig(query_timeout_s=1.0, query_rows_max=10))
     async with one_node(config) as node:
-        asked = asyncio.create_task(node.query(ENDLESS))
+        running_query = asyncio.create_task(node.query(ENDLESS))
         await until(lambda: is_running(node), "the query runs")
         await node.write(put("k", {"n": 1}))
-        assert not asked.done()
+        assert not running_query.done()
         with pytest.raises(TooLarge, match="longer than 1 s; a narrower range of keys"):
-            await asked
+            await running_query
         with pytest.raises(TooLarge, match=r"longer than 0\.1 s"):
             await node.query(ENDLESS, timeout_s=0.1)
         with pytest.raises(TooLarge, match="longer than 1 s"):
@@ -125,11 +125,11 @@ async def test_a_query_waits_for_a_free_slot_within_its_time(tmp_path: Path) -> 
 
 async def test_a_node_that_stops_ends_its_query(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        asked = asyncio.create_task(node.query(ENDLESS))
+        running_query = asyncio.create_task(node.query(ENDLESS))
         await until(lambda: is_running(node), "the query runs")
         await asyncio.sleep(0.05)
     with pytest.raises(Unavailable, match="the node stops"):
-        await asked
+        await running_query
 
 
 async def test_a_client_and_an_embedded_store_give_the_same_result(tmp_path: Path) -> None:

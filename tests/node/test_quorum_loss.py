@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import shlex
 
-from neumann.node.quorum_loss import Holding, only_here, recovery_steps
+from neumann.node.quorum_loss import NodeState, only_here, recovery_steps
 from neumann.node.startup import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
 from tests.node.test_startup import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
-MEMBER = Holding(1, (3, 40), member=True, votes=True, data_dir="/d")
+MEMBER = NodeState(1, (3, 40), member=True, votes=True, data_dir="/d")
 
 
-def test_a_snapshot_that_is_newer_than_a_log_goes_on() -> None:
+def test_a_snapshot_that_is_newer_than_a_log_wins() -> None:
     """Bug: a node with a vote went first, although it had been away since before that snapshot."""
-    said = recovery_steps({"n1": MEMBER, "n2": Holding(1, (3, 50))}, {"n3": "h:1"}, "")
+    remedy = recovery_steps({"n1": MEMBER, "n2": NodeState(1, (3, 50))}, {"n3": "h:1"}, "")
     steps = "stop n2; neumann-admin init-cluster --bootstrap on n2; start n2"
-    assert said == f"start n3 at h:1; if n3 is permanently lost: {steps}"
+    assert remedy == f"start n3 at h:1; if n3 is permanently lost: {steps}"
 
 
 def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
@@ -28,25 +28,27 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
     corrupt = MEMBER._replace(votes=False)
-    said = recovery_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
-    assert "if n3 is permanently lost" in said and "they are a majority" not in said
+    remedy = recovery_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
+    assert "if n3 is permanently lost" in remedy and "they are a majority" not in remedy
 
 
-def test_a_damaged_state_begins_no_cluster() -> None:
+def test_a_corrupt_state_starts_no_cluster() -> None:
     """Bug: the node with the newest entry was named, and init-cluster then refused its damaged table."""
-    corrupt = MEMBER._replace(end=(3, 50), whole=False)
-    said = recovery_steps({"n1": corrupt, "n2": MEMBER._replace(votes=False), "n3": Holding()}, {}, "")
-    assert said.startswith(
+    corrupt = MEMBER._replace(end=(3, 50), intact=False)
+    remedy = recovery_steps({"n1": corrupt, "n2": MEMBER._replace(votes=False), "n3": NodeState()}, {}, "")
+    assert remedy.startswith(
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
-    said = recovery_steps({"n1": corrupt, "n2": Holding()}, {"n3": "h:1"}, "")
-    assert said.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
-    assert "neumann-admin" not in said and "docs/runbook.md" in said
+    remedy = recovery_steps({"n1": corrupt, "n2": NodeState()}, {"n3": "h:1"}, "")
+    assert remedy.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
+    assert "neumann-admin" not in remedy and "docs/runbook.md" in remedy
 
 
-def test_an_archive_makes_up_for_damage() -> None:
-    said = recovery_steps({"n1": MEMBER._replace(whole=False), "n2": Holding()}, {"n3": "h:1"}, "/backup")
-    assert "neumann-admin restore --repo /backup --until latest --include-tail /d/raft/wal" in said
+def test_an_archive_makes_up_for_corruption() -> None:
+    remedy = recovery_steps(
+        {"n1": MEMBER._replace(intact=False), "n2": NodeState()}, {"n3": "h:1"}, "/backup"
+    )
+    assert "neumann-admin restore --repo /backup --until latest --include-tail /d/raft/wal" in remedy
 
 
 def test_what_only_this_node_has_is_counted() -> None:
@@ -62,10 +64,10 @@ def test_a_rejoin_names_what_it_costs() -> None:
     assert "without 27 entries after index 50" in choose(moved, leader(history=NEW)).remedy
 
 
-def test_beside_a_damaged_state_no_empty_cluster_is_advised() -> None:
+def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
     assert remedy_elsewhere({"n2": "h:1", "n3": "h:2"}, {"n2": PeerReport("n2")}, "") == ""
 
 
 def test_paths_with_spaces_survive_a_paste_into_a_shell() -> None:
-    steps = recovery_steps({"n1": Holding(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
+    steps = recovery_steps({"n1": NodeState(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
     assert {"/my backups", "/my data/raft/wal"} < set(shlex.split(steps))

@@ -31,8 +31,8 @@ VOTER_DISK = DiskState(vote=True, history=OLD)
 SOLE = VOTER_DISK._replace(sole_voter=True)
 
 
-def allowed(on_disk: DiskState, *answers: PeerReport, is_stopped: bool = False) -> bool:
-    return refusal(on_disk, "n1", {a.node_id: a for a in answers}, is_stopped=is_stopped) is None
+def allowed(on_disk: DiskState, *reports: PeerReport, is_stopped: bool = False) -> bool:
+    return refusal(on_disk, "n1", {a.node_id: a for a in reports}, is_stopped=is_stopped) is None
 
 
 def test_a_state_that_the_leader_does_not_need_may_go() -> None:
@@ -68,7 +68,7 @@ def test_a_state_may_go_if_another_history_is_served(on_disk: DiskState) -> None
     assert allowed(on_disk, leader(history=NEW))
 
 
-def test_a_state_stays_if_nobody_else_leads() -> None:
+def test_a_state_stays_without_another_leader() -> None:
     voting = PeerReport("n2", vote=True, history=OLD, peers=ALL)
     assert not allowed(VOTER_DISK, voting)
     assert not allowed(VOTER_DISK, voting, is_stopped=True), "it may vote with this node"
@@ -111,8 +111,8 @@ async def test_a_follower_rejoins_and_votes_with_a_new_storage(
         await until(lambda: node_id in replica.membership.spares(), "it can be spared")
         with pytest.raises(BadInput, match="data directory of this node"):
             await one.node.rejoin(str(tmp_path / "another"))
-        said = await one.node.rejoin(str(tmp_path / node_id))
-        assert (Path(said["path"]) / "raft" / "vote").exists()
+        result = await one.node.rejoin(str(tmp_path / node_id))
+        assert (Path(result["path"]) / "raft" / "vote").exists()
 
         def votes_again() -> bool:
             named = replica.raft.configuration.member(node_id)
@@ -141,8 +141,8 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         await until(lambda: again.node.replica is not None, "it has joined")
         own = again.node.paths
         going = rejoin.departure_of_disk(again.node.env.disk, own, config.node.id)
-        said = await leading.node.call("leave", [*going])
-        assert said == {"text": ""}
+        result = await leading.node.call("leave", [*going])
+        assert result == {"text": ""}
         assert leading.node.replica is not None
         raft = leading.node.replica.raft
 
@@ -178,11 +178,11 @@ async def test_a_cancelled_rejoin_is_still_finished(tmp_path: Path, monkeypatch:
             await stop()
 
         monkeypatch.setattr(old, "stop", stop_late)
-        asked = asyncio.create_task(one.node.rejoin())
+        rejoining = asyncio.create_task(one.node.rejoin())
         await closing.wait()
-        asked.cancel()
+        rejoining.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
+            await rejoining
         closed.set()
         await until(lambda: one.node.replica not in (None, old), "it is a member again")
         assert one.node.replica is not None

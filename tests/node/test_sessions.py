@@ -49,22 +49,22 @@ async def test_a_joined_node_that_leads_answers_retries_as_before(tmp_path: Path
     try:
         await until(lambda: is_formed(running), "three voters")
         leading = next(one.node for one in running if leads(one.node))
-        place = next(i for i, one in enumerate(running) if not leads(one.node))
-        config = running[place].node.config
-        await running[place].stop()
+        position = next(i for i, one in enumerate(running) if not leads(one.node))
+        config = running[position].node.config
+        await running[position].stop()
         shutil.rmtree(config.node.data_dir)
         session, _ = await leading.write(encode_open())
-        told = await leading.write(with_session(put("a"), session, 1))
+        result = await leading.write(with_session(put("a"), session, 1))
         await write_rows(leading, range(50))
         made = await leading.snapshot()
-        running[place] = await start(config)
-        joiner = running[place].node
+        running[position] = await start(config)
+        joiner = running[position].node
         await until(lambda: snapshot_index(joiner) >= made["index"], "it has the snapshot")
         assert joiner.replica is not None and joiner.replica.manifest.sessions
         await until(lambda: votes(joiner, leading), "it votes in its own place")
         await leading.leader_transfer(config.node.id)
         await until(lambda: leads(joiner), "the joiner leads")
-        assert await joiner.write(with_session(put("a"), session, 1)) == told
+        assert await joiner.write(with_session(put("a"), session, 1)) == result
     finally:
         await asyncio.gather(*(one.stop() for one in running))
 
@@ -92,12 +92,12 @@ async def test_a_retry_is_answered_during_a_pause_a_full_disk_and_back_pressure(
         assert replica is not None
         session, _ = await node.write(encode_open())
         raw = with_session(put("a"), session, 1)
-        told = await node.write(raw)
+        result = await node.write(raw)
         failed = await node.write(with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2))
         new = with_session(put("b"), session, 3)
 
         async def is_answered(refusal: type[NeumannError]) -> None:
-            assert await node.write(raw) == told
+            assert await node.write(raw) == result
             repeated = with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2)
             assert await node.write(repeated) == failed and failed[1] == Outcome.CONDITION_FAILED
             for other in (new, put("b")):
@@ -117,7 +117,7 @@ async def test_a_retry_is_answered_during_a_pause_a_full_disk_and_back_pressure(
         replica.proposer._unanswered_bytes -= 1
         assert (await node.write(new))[1] == Outcome.APPLIED
         row = await node.get("t", "a")
-        assert row is not None and row[1] == told[0]
+        assert row is not None and row[1] == result[0]
 
 
 async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> None:
@@ -127,8 +127,12 @@ async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> 
         await node.pause_writes(max_s=60)
         sink = _Answers()
         node.submit_writes(sink, (7, 8, 9), (put("x"), with_session(put("a"), session, 1), b"\x90"))
-        await until(lambda: len(sink.told) == 3, "all are answered")
-        assert sink.told[8] == first and isinstance(sink.told[7], Paused) and isinstance(sink.told[9], Paused)
+        await until(lambda: len(sink.result) == 3, "all are answered")
+        assert (
+            sink.result[8] == first
+            and isinstance(sink.result[7], Paused)
+            and isinstance(sink.result[9], Paused)
+        )
 
 
 class _Answers(FutureSink):
@@ -136,11 +140,11 @@ class _Answers(FutureSink):
 
     def __init__(self) -> None:
         super().__init__()
-        self.told: dict[int, object] = {}
+        self.result: dict[int, object] = {}
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        for place, call_id in enumerate(ids):
-            self.told[call_id] = (first_index + place, outcomes[place] if outcomes else 0)
+        for position, call_id in enumerate(ids):
+            self.result[call_id] = (first_index + position, outcomes[position] if outcomes else 0)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        self.told |= dict.fromkeys(ids, error)
+        self.result |= dict.fromkeys(ids, error)

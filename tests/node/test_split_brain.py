@@ -19,7 +19,7 @@ class Peer:
     def __init__(self):
         self.peers, self.history = {"n2": "127.0.0.1:1"}, None
 
-    async def ask(self, _):
+    async def probe(self, _):
         return {"n2": PeerReport("n2", history=self.history, leader="n2")} if self.history else {}
 
 
@@ -47,12 +47,12 @@ async def test_a_meeting_of_an_earlier_term_does_not_stop_a_leader(node):
     peer = Peer()
     guard, peer.history = TimelineGuard(peer), renumbered(node.replica.manifest.history, 0)
     for _ in range(fencing.LIMIT_ROUNDS):
-        await guard.ask(node.replica)
+        await guard.probe(node.replica)
     assert guard.is_ending and not guard.serves
     peer.history = None
     await next_term(node)
     assert not guard.is_ending
-    await guard.ask(node.replica)
+    await guard.probe(node.replica)
     assert guard.serves and not guard.is_ending
 
 
@@ -61,7 +61,7 @@ async def test_a_round_of_probes_ends_with_its_replica(node):
     peer, replica = Peer(), node.replica
     guard, peer.history = TimelineGuard(peer), renumbered(replica.manifest.history, 0)
     await node.stop()
-    await asyncio.wait_for(guard.ask(replica), 5)
+    await asyncio.wait_for(guard.probe(replica), 5)
 
 
 async def test_a_fenced_timeline_does_not_replace_the_consent_of_the_own_leader(node):
@@ -70,6 +70,6 @@ async def test_a_fenced_timeline_does_not_replace_the_consent_of_the_own_leader(
     on_disk = DiskState(vote=True, history=own)
     leader = PeerReport("n2", history=own, leader="n2", spares=frozenset({"n1"}))
     fenced = PeerReport("n4", history=renumbered(own, 0), leader="n4", ended=True)
-    answers = {"n2": leader, "n4": fenced}
-    assert rejoin.refusal(on_disk, "n1", answers, is_stopped=False) is None
-    assert rejoin.consenting_leader(on_disk, "n1", answers) == leader
+    reports = {"n2": leader, "n4": fenced}
+    assert rejoin.refusal(on_disk, "n1", reports, is_stopped=False) is None
+    assert rejoin.consenting_leader(on_disk, "n1", reports) == leader

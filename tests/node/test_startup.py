@@ -29,10 +29,10 @@ ALL = frozenset({"n1", "n2", "n3"})
 
 
 def choose(
-    on_disk: DiskState, *answers: PeerReport, bootstrap: bool = False, node_id: str = "n1"
+    on_disk: DiskState, *reports: PeerReport, bootstrap: bool = False, node_id: str = "n1"
 ) -> Decision:
     peers = {peer: f"{peer}:1" for peer in ALL - {node_id}}
-    return decide(on_disk, node_id, peers, {a.node_id: a for a in answers}, bootstrap=bootstrap)
+    return decide(on_disk, node_id, peers, {a.node_id: a for a in reports}, bootstrap=bootstrap)
 
 
 def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> PeerReport:
@@ -77,7 +77,7 @@ def test_member_of_a_descendant_waits_while_the_ancestor_is_led() -> None:
 REMOVED = frozenset({"n2", "n3"})
 
 
-def test_a_member_that_was_removed_waits_and_says_so() -> None:
+def test_a_member_that_was_removed_waits_and_reports_it() -> None:
     """No message tells the node about it: the leader's messages end with the entry that removes it."""
     on_disk = DiskState(vote=True, history=OLD, members_index=7)
     decision = choose(on_disk, leader()._replace(members=REMOVED, members_index=9))
@@ -267,10 +267,10 @@ def test_a_sole_voter_with_an_unreadable_vote_refuses() -> None:
     assert decision.remedy == "stop n1; neumann-admin init-cluster --bootstrap --new-timeline on n1; start n1"
 
 
-def test_a_replica_that_has_diverged_stays_out_until_somebody_rejoins_it() -> None:
+def test_a_replica_that_has_diverged_stays_out_until_it_is_rejoined() -> None:
     on_disk = DiskState(vote=True, history=OLD, diverged="snapshot 7 differs from the majority's")
-    for answers, remedy in (((), "start n2 at"), ((leader(),), "neumann-admin rejoin on n1,")):
-        decision = choose(on_disk, *answers, bootstrap=True)
+    for reports, remedy in (((), "start n2 at"), ((leader(),), "neumann-admin rejoin on n1,")):
+        decision = choose(on_disk, *reports, bootstrap=True)
         assert decision.action is Action.WAIT and "snapshot 7 differs" in decision.reason
         assert decision.remedy.startswith(remedy)
 

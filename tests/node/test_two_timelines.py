@@ -54,7 +54,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fencing, "CLOCKS_APART_NS", 0)
 
 
-async def test_the_old_majority_gives_way_to_a_restore(tmp_path: Path) -> None:
+async def test_a_restore_fences_the_old_majority(tmp_path: Path) -> None:
     """Bug: both served, and each side named a remedy that undid the other one."""
     configs = configs_of(tmp_path, 3)
     running = await formed(configs)
@@ -78,7 +78,7 @@ async def test_the_old_majority_gives_way_to_a_restore(tmp_path: Path) -> None:
         await asyncio.gather(*(one.stop() for one in running))
 
 
-async def test_the_end_of_a_line_can_be_overturned(tmp_path: Path) -> None:
+async def test_the_end_of_a_timeline_can_be_overturned(tmp_path: Path) -> None:
     """As its remedy says. The new line is above the one that had won, which then gives way."""
     configs = configs_of(tmp_path, 3)
     running = await formed(configs)
@@ -133,7 +133,7 @@ async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
         await asyncio.gather(*(one.stop() for one in running))
 
 
-async def test_a_leader_that_stood_still_begins_another_term_before_it_writes(tmp_path: Path) -> None:
+async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path: Path) -> None:
     """Others may have restored the cluster meanwhile. Then its log must not look as if it had run on."""
     running = await formed(configs_of(tmp_path, 3))
     try:

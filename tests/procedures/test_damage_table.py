@@ -77,7 +77,7 @@ def remedy_of(member: Member) -> str:
 
 def type_remedy(member: Member, line: str) -> None:
     """The first command in that line, as it stands there."""
-    command = next(step for step in steps(line, member.id, bool) if step.verb == "type")
+    command = next(step for step in steps(line, member.id, bool) if step.action == "type")
     assert command.nodes == (member.id,)
     member.must_admin(*command.words.split(), "--yes")
 

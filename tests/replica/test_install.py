@@ -215,7 +215,7 @@ async def test_only_one_loop_opens_the_replica_after_an_install(
         host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *replica.manifest.point, 1))
         await until(lambda: not host._is_installing, "the install has ended")
         host._begin_asking()
-        asking = [task for task in asyncio.all_tasks() if "_ask_until_running" in repr(task.get_coro())]
+        asking = [task for task in asyncio.all_tasks() if "_probe_until_running" in repr(task.get_coro())]
         assert len(asking) == 1
         await until(lambda: leads(node), "it leads again")
         assert len(await keys_of(node)) == 10

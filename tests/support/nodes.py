@@ -155,9 +155,9 @@ async def keys_of(node: Node, table: str = "t") -> list[str]:
 def unhandled_errors() -> Iterator[list[dict[str, Any]]]:
     """Collect the errors that reach the event loop unhandled."""
     loop = asyncio.get_running_loop()
-    told: list[dict[str, Any]] = []
-    loop.set_exception_handler(lambda _, context: told.append(context))
+    contexts: list[dict[str, Any]] = []
+    loop.set_exception_handler(lambda _, context: contexts.append(context))
     try:
-        yield told
+        yield contexts
     finally:
         loop.set_exception_handler(None)

@@ -49,8 +49,8 @@ def main() -> int:
         counts["rows given up"] += outcome.given_up
         if arguments.story or not outcome.serves or outcome.missing or outcome.refused:
             sys.stdout.write(f"--- seed {seed}: {outcome._replace(story='')}\n{outcome.story}\n")
-    told = ", ".join(f"{count} {what}" for what, count in counts.items())
-    sys.stdout.write(f"{told}, in {time.monotonic() - began_s:.0f} s\n")
+    summary = ", ".join(f"{count} {what}" for what, count in counts.items())
+    sys.stdout.write(f"{summary}, in {time.monotonic() - began_s:.0f} s\n")
     is_wrong = counts["rows lost without notice"] or counts["remedies refused"]
     return int(bool(is_wrong) or counts["serve"] < SERVE_SHARE_MIN * counts["dead ends"])
 

@@ -157,10 +157,10 @@ class RealDeadEnd:
         if not member.is_running():
             return (member.log.read_text().splitlines()[-1], "") if member.process is not None else ("", "")
         try:
-            answer = member.request("GET", "/health", timeout_s=5)
+            response = member.request("GET", "/health", timeout_s=5)
         except OSError:
             return "it starts", ""
-        return ("", "") if answer.status == 200 else (answer.body["error"], answer.body["remedy"])
+        return ("", "") if response.status == 200 else (response.body["error"], response.body["remedy"])
 
     def _follow(self) -> bool:
         """Type what is said until all that runs serves one timeline."""
@@ -195,30 +195,30 @@ class RealDeadEnd:
 
     def _type(self, line: str, here: Member) -> bool:
         """Type a line. Returns whether there was something to do."""
-        for found in _COUNTED.finditer(line):
-            self.counted.append(range(int(found[2]) + 1, int(found[2]) + int(found[1]) + 1))
+        for match in _COUNTED.finditer(line):
+            self.counted.append(range(int(match[2]) + 1, int(match[2]) + int(match[1]) + 1))
         done = False
         for step in steps(line, here.id, self._holds):
             for name in step.nodes:
                 if self.fates[name] != "lost":
                     done = True
                     self._do(step, self.cluster[name])
-            if step.verb == "start" and step.words:
+            if step.action == "start" and step.words:
                 self._correct(here, dict(zip(step.nodes, step.words.split(), strict=True)))
         return done
 
     def _do(self, step: Step, member: Member) -> None:
-        if step.verb == "start" and not member.is_running():
+        if step.action == "start" and not member.is_running():
             member.start("--bootstrap")
-        elif step.verb == "stop" and member.process is not None:
+        elif step.action == "stop" and member.process is not None:
             member.stop()
-        elif step.verb == "type":
+        elif step.action == "type":
             yes = "" if step.words.startswith("member-") else " --yes"  # as who is asked answers
             ended = self._shell(f"neumann-admin {step.words}{yes}", member)
-            said = (ended.out + ended.err).strip().replace("\n", " | ")
-            self.story.append(f"$ neumann-admin {step.words}   (on {member.id}) -> {ended.code}: {said}")
+            output = (ended.out + ended.err).strip().replace("\n", " | ")
+            self.story.append(f"$ neumann-admin {step.words}   (on {member.id}) -> {ended.code}: {output}")
             if ended.code:
-                self.refused.append(f"{step.words}: {said}")
+                self.refused.append(f"{step.words}: {output}")
 
     def _correct(self, here: Member, dialled: dict[str, str]) -> None:
         """Put the right addresses into `peers` there."""

@@ -224,10 +224,10 @@ class DeadEnd:
 
     async def _half(self, machine: Machine) -> None:
         """While all are down, somebody begins a procedure there, and the power fails."""
-        verbs = ["rejoin", "init-cluster --bootstrap --new-timeline"]
+        commands = ["rejoin", "init-cluster --bootstrap --new-timeline"]
         if self.world.is_archived:
-            verbs.append(f"restore --repo {SHARED_ROOT} --until latest --include-tail /data/raft/wal")
-        words = self.random.choice(verbs)
+            commands.append(f"restore --repo {SHARED_ROOT} --until latest --include-tail /data/raft/wal")
+        words = self.random.choice(commands)
         process = machine.power_on()
         count = self.random.randrange(1, _OPERATIONS_AHEAD_MAX)
         machine.crash_at_operation(count)
@@ -341,7 +341,7 @@ class DeadEnd:
             if is_late:
                 await asyncio.sleep(self.random.uniform(0.0, 2.0))
             for name in step.nodes:
-                if step.verb == "type" and not is_good:
+                if step.action == "type" and not is_good:
                     continue
                 error = await self._do(step, self.machines[name])
                 if error is None:
@@ -353,7 +353,7 @@ class DeadEnd:
                 )
                 if not (is_good or is_late or is_second):
                     self.refused.append(f"{step.words}: {error}")
-            if step.verb == "start" and step.words:
+            if step.action == "start" and step.words:
                 await self._correct(machine, dict(zip(step.nodes, step.words.split(), strict=True)))
         return is_good
 
@@ -376,12 +376,12 @@ class DeadEnd:
         """One step. Returns why it was refused."""
         if self.fates[machine.name] in ("lost", "away", "given up"):
             return None
-        if step.verb == "stop" and machine.node is not None:
+        if step.action == "stop" and machine.node is not None:
             with contextlib.suppress(ProcessDied):  # somebody else stops it too
                 await machine.stop()
-        elif step.verb == "start":
+        elif step.action == "start":
             await self._start(machine)
-        elif step.verb == "type":
+        elif step.action == "type":
             self.story.append(f"$ {step.words}   (on {machine.name})")
             try:
                 self.story.append(await self._typed(step.words, machine))
@@ -397,10 +397,10 @@ class DeadEnd:
             process, node = machine.running
             return f"{await process.call(node.rejoin())}"
         if words.startswith("member-") and machine.node is not None:
-            verb, _, member = words.partition(" ")
+            action, _, member = words.partition(" ")
             process, node = machine.running
             change = (
-                node.member_add(*member.split("=")) if verb == "member-add" else node.member_remove(member)
+                node.member_add(*member.split("=")) if action == "member-add" else node.member_remove(member)
             )
             return f"{(await process.call(change))['members']}"
         if machine.is_up:
@@ -416,10 +416,10 @@ class DeadEnd:
 
     async def _command(self, words: str, env: Env, config: Config) -> str:
         """Does what neumann/cli does with these words."""
-        verb, *options = shlex.split(words)
+        action, *options = shlex.split(words)
         own, given = config.node, dict(zip(options, [*options[1:], ""], strict=False))
         peers = {peer: at for peer, at in own.peers.items() if peer != own.id}
-        match verb:
+        match action:
             case "aside-return":
                 return swap.return_aside(env.disk, own.data_dir, options[0], env.clock.wall_ns())
             case "rejoin":

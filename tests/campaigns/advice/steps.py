@@ -10,17 +10,17 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 _CONDITION = re.compile(r"((?:if|to|while) [^:;]*): ")
-_PLACE = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
+_ON_NODES = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
 _NAMES = re.compile(r"n[0-9](, n[0-9])*")
-_PLACES = re.compile(r"(n[0-9]) at ([^ ,]+)")
+_ADDRESSES = re.compile(r"(n[0-9]) at ([^ ,]+)")
 _REMARK = re.compile(r", which .*")
 
 
 class Step(NamedTuple):
-    """`verb` is "type", and `words` are the command. Or it is "start" or "stop", for servers, and `words` are
+    """`action` is "type" and `words` are the command, or it is "start" or "stop", for servers, and `words` are
     the addresses at which the others dial them, if the line says so."""
 
-    verb: str
+    action: str
     nodes: tuple[str, ...]
     words: str = ""
 
@@ -39,13 +39,15 @@ def steps(line: str, here: str, holds: Callable[[str], bool]) -> Iterator[Step]:
 
 
 def _step(part: str, here: str) -> Step | None:
-    placed = _PLACE.fullmatch(part)
-    words, nodes = (placed[1], tuple(placed[2].split(", "))) if placed else (part, (here,))
-    verb, _, rest = words.partition(" ")
-    if verb == "neumann-admin":
+    on_nodes = _ON_NODES.fullmatch(part)
+    words, nodes = (on_nodes[1], tuple(on_nodes[2].split(", "))) if on_nodes else (part, (here,))
+    action, _, rest = words.partition(" ")
+    if action == "neumann-admin":
         return Step("type", nodes, rest)
-    if verb == "start" and (places := _PLACES.findall(part)):
-        return Step(verb, tuple(name for name, _ in places), " ".join(address for _, address in places))
-    if verb in ("start", "stop") and _NAMES.fullmatch(rest):
-        return Step(verb, tuple(rest.split(", ")))
+    if action == "start" and (addresses := _ADDRESSES.findall(part)):
+        return Step(
+            action, tuple(name for name, _ in addresses), " ".join(address for _, address in addresses)
+        )
+    if action in ("start", "stop") and _NAMES.fullmatch(rest):
+        return Step(action, tuple(rest.split(", ")))
     return None
