@@ -302,9 +302,6 @@ class Node:
     async def restore_point(self, name: str, timeout_s: float = 30.0, *, wait: bool = False) -> Result:
         return await self.admin.run("restore_point", name=name, timeout_s=timeout_s, wait=wait)
 
-    async def restore_points(self) -> Result:
-        return await self.admin.run("restore_points")
-
     async def archive_flush(self, timeout_s: float = 60.0) -> Result:
         return await self.admin.run("archive_flush", timeout_s=timeout_s)
 
@@ -313,9 +310,6 @@ class Node:
 
     async def archive_stop(self, reason: str, timeout_s: float = 30.0) -> Result:
         return await self.admin.run("archive_stop", reason=reason, timeout_s=timeout_s)
-
-    async def members(self) -> Result:
-        return await self.admin.run("members")
 
     async def member_add(
         self, node_id: str, address: str, *, learner: bool = False, timeout_s: float = 30.0
@@ -338,12 +332,6 @@ class Node:
 
     async def status(self) -> Result:
         return await self.admin.run("status")
-
-    async def cluster_info(self) -> Result:
-        return await self.admin.run("cluster_info")
-
-    async def stats(self) -> Result:
-        return await self.admin.run("stats")
 
     def scrub(self, *, begin: bool = False) -> dict[str, Any]:
         """The state of this node's scrub. `begin` first starts a pass, unless one is running."""

@@ -70,7 +70,7 @@ async def test_every_metric_is_one_that_a_node_has(tmp_path: Path) -> None:
     async with one_node(config) as node:
         Protection(node).start()
         await node.write(put("a"))
-        await node.stats()
+        await node.admin.run("stats")
         page = metrics_text(node.gauges() | Access().gauges(), HttpCounters()).decode()
     families = list(text_string_to_metric_families(page))
     shown = {family.name + "_total" * (family.type == "counter") for family in families}

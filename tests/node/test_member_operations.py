@@ -56,7 +56,7 @@ def _heard(one: Running) -> set[str]:
 
 
 async def _roles(one: Running) -> dict[str, str]:
-    return {member["node_id"]: member["role"] for member in (await one.node.members())["members"]}
+    return {member["node_id"]: member["role"] for member in (await one.node.admin.run("members"))["members"]}
 
 
 async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None
 
 async def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        before = await node.members()
+        before = await node.admin.run("members")
         with pytest.raises(RefusedByState, match="only voter"):
             await node.member_remove("n1")
         for unknown in (node.member_remove("n9"), node.member_promote("n9"), node.leader_transfer("n9")):
@@ -158,7 +158,7 @@ async def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
         for bad in (node.member_add("n/2", "h:1"), node.member_add("n2", "nowhere")):
             with pytest.raises(BadInput):
                 await bad
-        after = await node.members()
+        after = await node.admin.run("members")
         assert (after["index"], len(after["members"])) == (before["index"], 1)
 
 

@@ -66,11 +66,11 @@ async def test_a_sealed_segment_is_read_once(tmp_path: Path) -> None:
         await until(lambda: all(s.sealed for s in replica.wal.segments()[:-1]), "the last one's seal")
         sealed = {segment.path for segment in replica.wal.segments() if segment.sealed}
         disk.read.clear()
-        assert _names(await node.restore_points()) == ["a", "b", "last"]
+        assert _names(await node.admin.run("restore_points")) == ["a", "b", "last"]
         assert len(sealed) >= 2 and sealed == set(disk.read)
         disk.read.clear()
         await node.restore_point("later")
-        assert _names(await node.restore_points()) == ["a", "b", "last", "later"]
+        assert _names(await node.admin.run("restore_points")) == ["a", "b", "last", "later"]
         assert disk.read and not sealed & set(disk.read)
 
 
@@ -84,7 +84,7 @@ async def test_wal_receive_does_not_wait_for_a_listing(tmp_path: Path) -> None:
         await _name_points(node, "a")
         disk.read.clear()
         with disk.held():
-            listing = asyncio.create_task(node.restore_points())
+            listing = asyncio.create_task(node.admin.run("restore_points"))
             await until(lambda: bool(disk.read), "it reads")
             before = replica.raft.last
             await node.write(put("x"))
@@ -105,7 +105,7 @@ async def test_a_node_can_stop_during_a_listing(tmp_path: Path) -> None:
         await _name_points(node, "a", "b")
         disk.read.clear()
         with disk.held():
-            listing = asyncio.create_task(node.restore_points())
+            listing = asyncio.create_task(node.admin.run("restore_points"))
             await until(lambda: bool(disk.read), "it reads")
             ending = asyncio.create_task(asyncio.to_thread(node._restore_points.close))
             await until(lambda: node._restore_points._closed, "it ends")
@@ -137,8 +137,8 @@ async def test_a_listing_skips_a_segment_that_is_being_created(tmp_path: Path) -
         naming = asyncio.create_task(node.restore_point("b"))
         try:
             await until(created.is_set, "the next segment is created")
-            assert _names(await node.restore_points()) == ["a"]
+            assert _names(await node.admin.run("restore_points")) == ["a"]
         finally:
             may_continue.set()
             await naming
-        assert _names(await node.restore_points()) == ["a", "b"]
+        assert _names(await node.admin.run("restore_points")) == ["a", "b"]

@@ -64,7 +64,7 @@ async def test_a_failed_replica_answers_no_reads(tmp_path: Path) -> None:
             "log.describe": lambda: node.call("log.describe", ()),
             "segment.find": lambda: node.call("segment.find", (own.cluster_id, str(own.timeline), 1)),
             "snapshot.describe": lambda: node.call("snapshot.describe", ("",)),
-            "cluster-info": node.cluster_info,
+            "cluster-info": lambda: node.admin.run("cluster_info"),
         }
         for ask in asked.values():
             await ask()
