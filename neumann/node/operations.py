@@ -377,14 +377,15 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
     configuration = replica.raft.configuration
     known = configuration.member(node_id)
     if known is not None:
-        raise RefusedByState(
+        raise _refusal(
+            "is_member",
             f"{node_id} is a {known.role} already, at {known.address}",
-            remedy=f"{admin_command('member-remove', node_id)} first, if that node is another one",
+            f"{admin_command('member-remove', node_id)} first, if that node is another one",
         )
     for other in configuration.members:
         if other.address == address:
-            raise RefusedByState(
-                f"{address} is the address of {other.node_id}", remedy="each node has its own"
+            raise _refusal(
+                "address_in_use", f"{address} is the address of {other.node_id}", "each node has its own"
             )
     wanted = configuration.with_member(Member(node_id, b"", address, LEARNER))
     await _change_members(replica, wanted.holding(node_id) if stays_learner else wanted)
@@ -396,10 +397,12 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
     check_leads(replica)
     known = _known_member(replica, node_id)
     if known.role == VOTER:
-        raise RefusedByState(f"{node_id} is a voter already", remedy="neumann-admin member-list")
+        raise _refusal("is_voter", f"{node_id} is a voter already", "neumann-admin member-list")
     if not known.storage_id:
-        raise RefusedByState(
-            f"{node_id} has not joined yet", remedy=f"start it at {known.address}: it joins automatically"
+        raise _refusal(
+            "not_joined",
+            f"{node_id} has not joined yet",
+            f"start it at {known.address}: it joins automatically",
         )
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
@@ -419,15 +422,17 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
     if known.role == VOTER:
         rest = [voter for voter in configuration.voters if voter != node_id]
         if not rest:
-            raise RefusedByState(
+            raise _refusal(
+                "only_voter",
                 f"{node_id} is the only voter: without it there is no cluster",
-                remedy="add another node first, or shut this one down permanently",
+                "add another node first, or shut this one down permanently",
             )
         heard = [voter for voter in rest if voter in status.heard_lately(replica)]
         if len(heard) < majority(len(rest)):
-            raise RefusedByState(
+            raise _refusal(
+                "no_majority",
                 f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
-                remedy="restart the others first, or remove those that are lost",
+                "restart the others first, or remove those that are lost",
             )
     await _change_members(replica, configuration.without(node_id))
     return _members_after_removal(replica)
@@ -438,7 +443,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
     check_leads(replica)
     raft, own = replica.raft, replica.identity.node_id
     if _known_member(replica, to).role != VOTER:
-        raise RefusedByState(f"{to} is a learner", remedy=f"{admin_command('member-promote', to)} first")
+        raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
     if to != own:
         if to not in status.heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
@@ -457,11 +462,17 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[s
     return {"leader": to, "term": raft.term}
 
 
+def _refusal(reason: str, message: str, remedy: str) -> RefusedByState:
+    return RefusedByState(message, remedy=remedy, detail={"reason": reason})
+
+
 def _known_member(replica: Replica, node_id: str) -> Member:
     known = replica.raft.configuration.member(node_id)
     if known is None:
         names = ", ".join(m.node_id for m in replica.raft.configuration.members)
-        raise NotFound(f"{node_id} is not a member; the members are {names}", remedy="member-list")
+        raise NotFound(
+            f"{node_id} is not a member; the members are {names}", remedy="neumann-admin member-list"
+        )
     return known
 
 

@@ -76,17 +76,22 @@ def refusal(
     if needed_by and was_removed(on_disk, node_id, reports) is not None:
         return None
     if on_disk.sole_voter:
-        text = f"{node_id} is the only voter of its cluster: its state may be the only one"
+        reason, text = (
+            "only_voter",
+            f"{node_id} is the only voter of its cluster: its state may be the only one",
+        )
     elif needed_by:
+        reason = "no_majority"
         text = (
             f"{needed_by} is the leader, and does not know a majority of voters without {node_id} that has "
             "caught up"
         )
     elif reports or not is_stopped:
+        reason = "no_other_leader"
         text = f"the cluster of {node_id} has no other leader: its state may be part of the only majority"
     else:
         return None
-    return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY)
+    return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY, detail={"reason": reason})
 
 
 def consenting_leader(

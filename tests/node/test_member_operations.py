@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node import operations, status
 from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.replica.responses import FutureSink
@@ -21,6 +21,7 @@ from tests.support.nodes import (
     leads,
     one_node,
     put,
+    refused_for,
     start,
     until,
     write_rows,
@@ -68,11 +69,11 @@ async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_
         result = await follower.member_add("n4", address, learner=True)
         member = next(member for member in result["members"] if member["node_id"] == "n4")
         assert (member["role"], member["joined"], result["voters_wanted"]) == ("learner", False, 3)
-        with pytest.raises(RefusedByState, match="not joined"):
+        with refused_for("not_joined"):
             await follower.member_promote("n4")
-        with pytest.raises(RefusedByState, match="n4 is a learner already"):
+        with refused_for("is_member"):
             await follower.member_add("n4", address)
-        with pytest.raises(RefusedByState, match="address of n4"):
+        with refused_for("address_in_use"):
             await follower.member_add("n5", address)
         config = config_of(tmp_path, "n4", {**follower.config.node.peers, "n4": address})
         running.append(await start(config))
@@ -82,7 +83,7 @@ async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_
         assert (await _roles(running[0]))["n4"] == "learner", "it is held"
         result = await running[-1].node.member_promote("n4")
         assert sum(member["role"] in ("leader", "voter") for member in result["members"]) == 4
-        with pytest.raises(RefusedByState, match="voter already"):
+        with refused_for("is_voter"):
             await follower.member_promote("n4")
         result = await follower.member_remove("n4")
         assert list(result["removed"]) == ["n4"] and "n4" not in await _roles(running[0])
@@ -150,7 +151,7 @@ async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None
 async def test_a_refused_request_changes_nothing(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
         before = await node.admin.run("members")
-        with pytest.raises(RefusedByState, match="only voter"):
+        with refused_for("only_voter"):
             await node.member_remove("n1")
         for unknown in (node.member_remove("n9"), node.member_promote("n9"), node.leader_transfer("n9")):
             with pytest.raises(NotFound, match="n9 is not a member; the members are n1"):
@@ -183,7 +184,7 @@ async def test_a_removal_that_would_leave_no_majority_is_refused(tmp_path: Path)
         running.remove(lost)
         await lost.stop()
         await until(lambda: _id(lost) not in _heard(leader), "it is silent")
-        with pytest.raises(RefusedByState, match="only 1 of 2 voters"):
+        with refused_for("no_majority"):
             await left.node.member_remove(_id(left))
         result = await left.node.member_remove(_id(lost))
         assert list(result["removed"]) == [_id(lost)]

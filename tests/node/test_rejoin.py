@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.errors import BadInput, RefusedByState
+from neumann.errors import BadInput
 from neumann.node import rejoin
 from neumann.node.rejoin import consenting_leader, refusal
 from neumann.node.startup import DiskState, PeerReport
@@ -21,6 +21,7 @@ from tests.support.nodes import (
     keys_of,
     leads,
     one_node,
+    refused_for,
     rounds,
     start,
     until,
@@ -191,7 +192,7 @@ async def test_a_cancelled_rejoin_is_still_finished(tmp_path: Path, monkeypatch:
 
 async def test_the_last_copy_stays(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        with pytest.raises(RefusedByState, match="only voter"):
+        with refused_for("only_voter"):
             await node.rejoin()
         assert leads(node)
 
@@ -199,7 +200,7 @@ async def test_the_last_copy_stays(tmp_path: Path) -> None:
 async def test_a_leader_and_a_needed_voter_stay(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leading = _leader(running)
-        with pytest.raises(RefusedByState, match="has no other leader"):
+        with refused_for("no_other_leader"):
             await leading.node.rejoin()
         lost, one = (other for other in running if other is not leading)
         running.remove(lost)
@@ -207,6 +208,6 @@ async def test_a_leader_and_a_needed_voter_stay(tmp_path: Path) -> None:
         replica = leading.node.replica
         assert replica is not None
         await until(lambda: one.node.config.node.id not in replica.membership.spares(), "it is needed")
-        with pytest.raises(RefusedByState, match="does not know a majority"):
+        with refused_for("no_majority"):
             await one.node.rejoin()
         await write_rows(one.node, range(3))

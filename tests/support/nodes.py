@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from neumann.config import (
     Config,
     NodeConfig,
@@ -18,6 +20,7 @@ from neumann.config import (
     WalConfig,
 )
 from neumann.env import Env
+from neumann.errors import RefusedByState
 from neumann.format.command import encode_put, pack_value
 from neumann.node.node import Node
 from neumann.replica.replica import Replica
@@ -67,7 +70,11 @@ class Running:
 async def start(config: Config, env: Env | None = None) -> Running:
     """Start a node and its RPC server."""
     node = await Node.start(config, env or real_env(), bootstrap=True)
-    return Running(node, await rpc.serve(node, config.node.listen))
+    try:
+        return Running(node, await rpc.serve(node, config.node.listen))
+    except BaseException:
+        await node.stop()
+        raise
 
 
 @asynccontextmanager
@@ -84,8 +91,10 @@ async def one_node(config: Config, env: Env | None = None) -> AsyncIterator[Node
 @asynccontextmanager
 async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
     """A formed cluster. Nodes that still run at the end are stopped."""
-    running = [await start(config) for config in configs_of(root, count)]
+    running: list[Running] = []
     try:
+        for config in configs_of(root, count):
+            running.append(await start(config))
         await until(lambda: is_formed(running), f"{count} voters")
         yield running
     finally:
@@ -149,6 +158,14 @@ async def keys_of(node: Node, table: str = "t") -> list[str]:
         if not page.cursor:
             return keys
         start_at = page.cursor
+
+
+@contextmanager
+def refused_for(reason: str) -> Iterator[None]:
+    """Expect RefusedByState with this `detail["reason"]`."""
+    with pytest.raises(RefusedByState) as raised:
+        yield
+    assert raised.value.detail["reason"] == reason
 
 
 @contextmanager
