@@ -133,7 +133,7 @@ def test_three_timelines_that_would_fence_each_other() -> None:
     assert remaining([first, second, Leader(3, at("11:00"), [TermGap(at("10:40"), at("11:01"))])]) == [3]
 
 
-@pytest.mark.parametrize("asks", [0, 1])
+@pytest.mark.parametrize("prober", [0, 1])
 @pytest.mark.parametrize("ran_on", [False, True])
 def test_a_link_that_works_one_way_only(prober: int, ran_on: bool) -> None:
     """The lower line ends if it can ask, and stood still. The higher one ends after a while if it can ask.

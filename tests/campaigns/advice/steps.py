@@ -17,7 +17,7 @@ _REMARK = re.compile(r", which .*")
 
 
 class Step(NamedTuple):
-    """`action` is "type" and `words` are the command, or it is "start" or "stop", for servers, and `words` are
+    """`action` is "type" and `words` are the command, or it is "start" or "stop" for servers, and `words` are
     the addresses at which the others dial them, if the line says so."""
 
     action: str
