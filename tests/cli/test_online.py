@@ -99,13 +99,17 @@ def test_scan(online: Admin) -> None:
     assert online("scan", "scanned", "--prefix", "x").out.strip() == ""
 
 
-def test_cluster_info_is_always_json(online: Admin, tmp_path: Path) -> None:
+def test_cluster_info_is_always_json(online, tmp_path, monkeypatch, free_ports):
     info = online("cluster-info").json
     assert info["members"][0]["node_id"] == "n1"
     written = online("cluster-info", "--output", tmp_path / "metadata.json")
     assert (written.code, written.out) == (0, "")
     assert json.loads((tmp_path / "metadata.json").read_text())["cluster_id"] == info["cluster_id"]
-    assert online("cluster-info", "--output", "s3://backups/metadata.json").code == 2
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_ports(1)[0]}")  # nothing listens there
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    assert online("cluster-info", "--output", "s3://backups/metadata.json").code == 8
     assert online("cluster-info", "--output", tmp_path / "missing" / "x").code == 1
 
 
