@@ -5,22 +5,17 @@ replaces a different file (backends/base.py). If the archive has the same bytes,
 them again. A prefix of them, as a killed `cp` leaves it, is replaced. Other bytes are refused and left alone.
 So a killed push can be repeated, and two concurrent pushes do no harm.
 
-An archive accepts a segment only if it has the history file of the segment's timeline. That file identifies
-the archive: an unmounted directory or an empty bucket has none, and another cluster's archive has a different
-one. A cluster's first timeline starts its archive automatically in an empty location. For a later timeline an
-operator does it, with `create`. One mistake goes undetected: a directory that was not mounted when the
-cluster was created.
+An archive accepts a segment only if it has the history file of the segment's timeline (ownership.py).
 
 The model is PostgreSQL's basic_archive.
 """
 
 from __future__ import annotations
 
-import contextlib
 import posixpath
-from shlex import quote
 from typing import NamedTuple
 
+from neumann.archive import ownership
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.env.files import FULL, read_file
@@ -34,14 +29,12 @@ from neumann.errors import (
     NotFound,
     RefusedByState,
     Unavailable,
-    WrongHistory,
 )
 from neumann.format import history as history_format
 from neumann.format import names
-from neumann.format import segment as segment_format
 from neumann.format.history import History
 from neumann.format.ids import Timeline
-from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.remedy import admin_command
 from neumann.wal.segment_file import End, intact_frames, scan_segment
 
 
@@ -85,7 +78,7 @@ def push_to(
     target = backends.archive(location, key_file, is_new=is_history)
     if (begin or create) and target.capabilities.directories and not target.exists(""):
         file = _read(backends.disk, path)
-        if file.history is None or not (create or len(file.history.records) == 1):
+        if file.history is None or not (create or ownership.may_add(file.history, ())):
             raise _missing_history(location, file)
         target.make_directory()
     target.probe(repair=True)
@@ -153,7 +146,9 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     read = scan_segment(data, path, bodies=True)
     if read.end is End.OPEN:
         raise RefusedByState(
-            f"{read.corruption}; its entries may not be committed", remedy="push only sealed segments"
+            f"{read.corruption}; its entries may not be committed",
+            remedy="push only sealed segments",
+            detail={"reason": "open"},
         )
     if read.end is End.BROKEN:
         raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
@@ -176,51 +171,17 @@ def _has_history(target: Backend, segment: _File) -> bool:
 
 def _check_archive(target: Backend, file: _File, create: bool) -> None:
     """Check that the target is this cluster's archive, or that the file may start one there."""
-    histories: dict[Timeline, History] = {}
-    found = list(target.list())
-    for name in found:
-        if (timeline := names.parse_history(name)) is not None and (held := target.read(name)) is not None:
-            with contextlib.suppress(Corrupt, FormatTooNew):  # it stops only the segments of its timeline
-                histories[timeline] = history_format.decode(held.data, f"{target.location}/{name}")
-    owners = {history.cluster_id for history in histories.values()}
-    if not histories:
-        owners = _owners_of_segments(target, found)
-    for owner in sorted(owners - {file.cluster_id}):
-        raise WrongHistory(
-            f"{target.location} is the archive of cluster {owner.hex()}, and {file.name} is of "
-            f"{file.cluster_id.hex()}",
-            remedy="give each cluster a directory of its own; or, to bring that cluster back, stop all "
-            "nodes, run neumann-admin rejoin on each, and wal-replay --until latest on one",
-        )
-    if file.history is None:
-        if file.timeline not in histories:
-            raise _missing_history(target.location, file)
-    elif not (owners or create or len(file.history.records) == 1):
+    owners = set(ownership.read_owners(target, skip=FormatTooNew))  # that stops only its own timeline
+    ownership.require_own(target.location, owners, file.cluster_id)
+    if file.history is None or not (create or ownership.may_add(file.history, owners)):
         raise _missing_history(target.location, file)
 
 
-def _owners_of_segments(target: Backend, found: list[str]) -> set[bytes]:
-    """The clusters whose segments are there, as far as their headers are readable."""
-    owners = set()
-    for name in found:
-        if names.parse_segment(name) is not None:
-            head = target.read_range(name, 0, SEGMENT_HEADER_BYTES)
-            try:
-                owners.add(segment_format.decode_header(head, f"{target.location}/{name}").cluster_id)
-            except (Corrupt, FormatTooNew):
-                continue
-    return owners
-
-
 def _missing_history(directory: str, file: _File) -> RefusedByState:
-    history_name = names.history_name(file.timeline)
-    begun_by = file.history_path or f"DATA_DIR/raft/{history_name}"
+    path = file.history_path or f"DATA_DIR/raft/{names.history_name(file.timeline)}"
     where = "" if file.history_path else ", with the data directory of the node that leads"
-    return RefusedByState(
-        f"{directory} is not the archive of timeline {file.timeline}: {history_name} is not there",
-        remedy="is it mounted? To start an archive there: "
-        f"neumann-admin wal-push --create {quote(begun_by)} {quote(directory)}{where}",
-    )
+    command = admin_command("wal-push", "--create", path, directory)
+    return ownership.not_mounted(directory, file.timeline, command + where)
 
 
 # --- the copy ------------------------------------------------------------------------------------
@@ -247,28 +208,27 @@ def _put(target: Backend, file: _File) -> str:
 
 
 def _other_bytes(path: str, file: _File, old: bytes) -> NeumannError:
-    """The reason why the existing file with that name is not replaced."""
+    """The reason why the existing file with that name is not replaced. Raises if it is another cluster's."""
     what = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
     if file.history is None:
         try:
             read = scan_segment(old, path, bodies=True)
         except (Corrupt, FormatTooNew) as error:
-            return RefusedByState(f"{what}; it is corrupt: {error.message}", remedy=_MOVE_AWAY)
-        if read.header.cluster_id != file.cluster_id:
-            return WrongHistory(
-                f"{path} is of cluster {read.header.cluster_id.hex()}, and not of {file.cluster_id.hex()}",
-                remedy="give each cluster a directory of its own",
-            )
+            return _corrupt_file(what, error.message)
+        ownership.require_own(path, [read.header.cluster_id], file.cluster_id)
         if read.end is not End.SEALED:
-            return RefusedByState(f"{what}; it is corrupt: {read.corruption}", remedy=_MOVE_AWAY)
+            return _corrupt_file(what, read.corruption)
     return RefusedByState(
         f"{what}; they differ from byte {_first_difference(old, file.data)} on, and both are intact: "
         "two logs of one timeline",
         remedy="verify-checksums on each node tells which one is right; nothing is overwritten",
+        detail={"reason": "two_logs"},
     )
 
 
-_MOVE_AWAY = "move it away, and the next attempt archives the file"
+def _corrupt_file(what: str, corruption: str) -> RefusedByState:
+    remedy = "move it away, and the next attempt archives the file"
+    return RefusedByState(f"{what}; it is corrupt: {corruption}", remedy=remedy, detail={"reason": "corrupt"})
 
 
 def _first_difference(one: bytes, other: bytes) -> int:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import islice
-from shlex import quote
 from typing import Any, Protocol
 
+from neumann.archive import ownership
 from neumann.archive.catalog import Catalog
 from neumann.archive.contradiction import contradiction
 from neumann.backends.base import Backend
@@ -15,22 +15,15 @@ from neumann.backup.extent import had_log
 from neumann.backup.header_cache import open_log
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.upload import check_owner
-from neumann.errors import NeumannError, RefusedByState, WrongHistory, WrongKey
+from neumann.errors import NeumannError, WrongHistory, WrongKey
 from neumann.format import history as history_format
 from neumann.format import names
-from neumann.format.ids import LogPoint, Timeline
+from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
+from neumann.remedy import admin_command
 
 _EMBEDDED_ID = "embedded"
 """The default id of an embedded node, which is all that identifies one of 0.3.0."""
-
-
-def lost_history(location: str, timeline: Timeline) -> RefusedByState:
-    """The error for a directory that has lost the history file of the cluster's timeline."""
-    return RefusedByState(
-        f"{location} has lost {names.WAL}/{names.history_name(timeline)}: its volume may not be mounted",
-        remedy=f"mount it, or start again there: neumann-admin backup-create --init --repo {quote(location)}",
-    )
 
 
 class Writer(Protocol):
@@ -51,11 +44,7 @@ def admit(
     `init` writes the history file instead of requiring it, so that archiving can resume.
     """
     catalog, history = open_log(repository), manifest.history
-    for other in catalog.cluster_ids() - {history.cluster_id}:
-        raise WrongHistory(
-            f"{repository.location} has the log of cluster {other.hex()}, not of {history.cluster_id.hex()}",
-            remedy="give each cluster its own repository",
-        )
+    ownership.require_own(repository.location, catalog.cluster_ids(), history.cluster_id)
     _check_prefix(catalog, manifest, writer)
     backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
     if init:
@@ -70,7 +59,7 @@ def admit(
             is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
         )
         if is_expected and not backend.exists(path):
-            raise lost_history(repository.location, history.timeline)
+            raise ownership.not_mounted(repository.location, history.timeline)
 
 
 def refuse_clear_text(
@@ -115,5 +104,6 @@ def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
         raise WrongHistory(
             f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "
             "cluster's log, so two copies of one cluster use that repository",
-            remedy="give each copy its own repository; create copies with wal-replay --as-new-cluster",
+            remedy="give each copy its own repository; create copies with "
+            + admin_command("restore", "--as-new-cluster"),
         )

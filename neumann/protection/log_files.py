@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+from itertools import islice
 from typing import NamedTuple
 
+from neumann.archive import ownership
 from neumann.backends.base import Backend, Entry, missing
-from neumann.backup.admission import lost_history
 from neumann.errors import Corrupt, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.ids import Timeline
-from neumann.format.segment import SEGMENT_HEADER_BYTES, decode_header
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.wal.segment_file import (
     SEAL_BYTES_MAX,
     End,
@@ -87,43 +88,24 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
             return False
         if stored is not None:
             owner = history_format.decode(stored.data, backend.path(key)).cluster_id
-            raise _other_cluster(backend, owner)
+            ownership.require_own(backend.location, [owner], history.cluster_id, OWN_REPOSITORY)
+            raise second_writer(backend, history.timeline, history.base.index)
     except Corrupt:
-        try:  # `backup-create --init` may have made a new data key. Nobody could read what the old one seals.
+        try:  # `backup --init` may have made a new data key. Nobody could read what the old one seals.
             backend.probe(repair=True)
         except Corrupt as error:  # the next attempt has the new key
             raise Unavailable(error.message, remedy=error.remedy) from error
         backend.write(key, data)
         return True
-    if (found := _owner(backend)) and found != history.cluster_id:
-        raise _other_cluster(backend, found)
-    if backend.capabilities.directories and not (is_new and (found or len(history.records) == 1)):
-        raise lost_history(backend.location, history.timeline)
+    owners = set(islice(ownership.read_owners(backend, names.WAL, _OWNER_CANDIDATES), 1))
+    ownership.require_own(backend.location, owners, history.cluster_id, OWN_REPOSITORY)
+    if backend.capabilities.directories and not (is_new and ownership.may_add(history, owners)):
+        raise ownership.not_mounted(backend.location, history.timeline)
     backend.make_directory()
     backend.probe(repair=True)
     with contextlib.suppress(FileExistsError):
         backend.create(key, data)
     return True
-
-
-def _owner(backend: Backend) -> bytes:
-    """The cluster id in the first readable log file; b"" if there is none."""
-    for name in backend.list(names.WAL, limit=_OWNER_CANDIDATES):
-        key = key_of(name)
-        with contextlib.suppress(Corrupt, FileNotFoundError):
-            if names.parse_history(name) and (stored := backend.read(key)) is not None:
-                return history_format.decode(stored.data, backend.path(key)).cluster_id
-            if names.parse_segment(name) or names.parse_part(name):
-                return decode_header(backend.read_range(key, 0, SEGMENT_HEADER_BYTES), key).cluster_id
-    return b""
-
-
-def _other_cluster(backend: Backend, owner: bytes) -> WrongHistory:
-    return WrongHistory(
-        f"{backend.location} is the repository of another cluster, {owner.hex()}",
-        remedy=f"{OWN_REPOSITORY}; or, to bring that cluster back, stop all nodes, run neumann-admin rejoin "
-        "on each, and wal-replay --until latest on one",
-    )
 
 
 def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:

@@ -18,6 +18,7 @@ from neumann.restore.adopt import Fork, rebase
 from neumann.wal.retention import retain
 from neumann.wal.segment import SegmentInfo
 from tests.archive.archiving import World
+from tests.archive.refusals import raises_with
 from tests.campaigns.sim.disk import SimDisk, SimFile
 from tests.support.histories import SECOND, T0, Cluster
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
@@ -62,7 +63,7 @@ def test_pgbackrest_1753_1399_the_same_name_with_another_checksum(node: Node[Sim
     twin.cluster.seal()
     push_to(node.disk, node.segments[0])
     before = contents(node.disk)
-    with pytest.raises(RefusedByState, match="two logs of one timeline"):
+    with raises_with(RefusedByState, reason="two_logs"):
         push_to(node.disk, twin.cluster.log.segments()[0].path)
     assert contents(node.disk) == before
 
@@ -89,7 +90,7 @@ def test_barman_11_a_cloned_server_archives_into_the_originals_directory(node: N
     before = contents(node.disk)
     clone = make_node(node.disk, "/clone", seed=2)
     for path in clone.files:
-        with pytest.raises(WrongHistory, match="a directory of its own"):
+        with raises_with(WrongHistory, "owner"):
             push_to(node.disk, path)
     assert contents(node.disk) == before
 

@@ -36,6 +36,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.restore.path import survey
+from tests.archive.refusals import raises_with
 from tests.support import remotes
 from tests.support.pushing import make_node
 
@@ -204,7 +205,7 @@ def test_other_bytes_are_left_alone(ground: Ground, tmp_path: Path) -> None:
     data = bytearray(Path(node.segments[0]).read_bytes())
     data[-1] ^= 1
     ground.put(f"wal/{name}", bytes(data))
-    with pytest.raises(RefusedByState, match="other bytes"):
+    with raises_with(RefusedByState, reason="corrupt"):
         push(DISK, node.segments[0], ground.destination())
     assert ground.contents()[name] == data
 
@@ -215,12 +216,12 @@ def test_an_unmounted_or_foreign_directory_is_recognised_by_its_history(
     node = make_node(DISK, str(tmp_path / "one"))
     ground.put("wal/notes.txt", b"somebody's")
     before = ground.contents()
-    with pytest.raises(RefusedByState, match=r"is it mounted\?"):
+    with raises_with(RefusedByState, "missing_history"):
         push(DISK, node.segments[0], ground.destination())
     assert ground.contents() == before
     other = make_node(DISK, str(tmp_path / "two"), seed=2)
     push(DISK, other.history_path, ground.destination())
-    with pytest.raises(WrongHistory, match="is the archive of cluster"):
+    with raises_with(WrongHistory, "owner"):
         push(DISK, node.history_path, ground.destination())
 
 

@@ -15,6 +15,8 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new
 from neumann.errors import BadInput, Corrupt, DiskFull, NotFound, RefusedByState, Unavailable, WrongHistory
+from neumann.format import names
+from tests.archive.refusals import raises_with
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
 
@@ -79,7 +81,7 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
     path = node.segments[0]
     put_there(node, path, change(read_file(node.disk, path)))
     before = contents(node.disk)
-    with pytest.raises(RefusedByState, match="is there with other bytes") as refused:
+    with raises_with(RefusedByState, reason="corrupt") as refused:
         push_to(node.disk, path)
     assert why in refused.value.message and refused.value.exit_code == 9
     assert contents(node.disk) == before
@@ -94,7 +96,7 @@ def test_a_twin_with_another_log_is_refused(node: Node[SimDisk]) -> None:
     twin.cluster.put("a0", "another")
     twin.cluster.seal()
     path = twin.cluster.log.segments()[0].path
-    with pytest.raises(RefusedByState, match="both are intact: two logs of one timeline"):
+    with raises_with(RefusedByState, reason="two_logs"):
         push_to(node.disk, path)
     assert contents(node.disk) == before
 
@@ -104,7 +106,7 @@ def test_a_twin_with_another_log_is_refused(node: Node[SimDisk]) -> None:
 
 def test_a_segment_is_not_archived_where_its_history_is_not(node: Node[SimDisk]) -> None:
     """A directory that is not mounted looks like an empty one."""
-    with pytest.raises(RefusedByState, match="is it mounted") as refused:
+    with raises_with(RefusedByState, "missing_history") as refused:
         push_to(node.disk, node.segments[0])
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
     assert contents(node.disk) == {}
@@ -117,7 +119,7 @@ def test_the_remedy_names_a_history_file_that_is_there(node: Node[SimDisk]) -> N
     """It named raft/X.history of a node that had never written it, so following the remedy failed too."""
     away = f"{ARCHIVE}.away"
     node.disk.rename(node.history_path, away)
-    with pytest.raises(RefusedByState, match="is it mounted") as refused:
+    with raises_with(RefusedByState, "missing_history") as refused:
         push_to(node.disk, node.segments[0])
     stamp = node.history_path.rpartition("/")[2]
     assert f"wal-push --create DATA_DIR/raft/{stamp} {ARCHIVE}, with the data dir" in refused.value.remedy
@@ -125,7 +127,7 @@ def test_the_remedy_names_a_history_file_that_is_there(node: Node[SimDisk]) -> N
     brought = f"{node.cluster.paths.scratch}/{node.segments[0].rpartition('/')[2]}"
     node.disk.make_dirs(node.cluster.paths.scratch)
     write_new(node.disk, brought, read_file(node.disk, node.segments[0]))
-    with pytest.raises(RefusedByState, match="is it mounted") as refused:
+    with raises_with(RefusedByState, "missing_history") as refused:
         push_to(node.disk, brought)
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
 
@@ -137,7 +139,7 @@ def test_a_later_timeline_begins_an_archive_only_when_a_person_says_so(node: Nod
         record._replace(timeline=record.timeline._replace(counter=2), parent=record.timeline, base_index=99)
     )
     path = write_history(node.disk, "/node", child)
-    with pytest.raises(RefusedByState, match="is it mounted"):
+    with raises_with(RefusedByState, "missing_history"):
         push_to(node.disk, path)
     assert push_to(node.disk, path, create=True).did == "copied"
     node.disk.make_dirs("/old")
@@ -153,7 +155,7 @@ def test_another_clusters_archive_is_refused(node: Node[SimDisk]) -> None:
     before = contents(node.disk)
     other = make_node(node.disk, "/other", seed=2)
     for path in other.files:
-        with pytest.raises(WrongHistory, match="is the archive of cluster") as refused:
+        with raises_with(WrongHistory, "owner") as refused:
             push_to(node.disk, path, create=path == other.history_path)
         assert refused.value.exit_code == 6
     node.disk.unlink(f"{ARCHIVE}/{node.history_path.rpartition('/')[2]}")
@@ -161,6 +163,14 @@ def test_another_clusters_archive_is_refused(node: Node[SimDisk]) -> None:
         push_to(node.disk, other.history_path)
     del before[node.history_path.rpartition("/")[2]]
     assert contents(node.disk) == before
+
+
+def test_a_part_identifies_the_owner_of_an_archive_without_a_history(node: Node[SimDisk]) -> None:
+    name = node.segments[0].rpartition("/")[2]
+    write_new(node.disk, f"{ARCHIVE}/{name}{names.PART}", read_file(node.disk, node.segments[0]))
+    with raises_with(WrongHistory, owner=node.cluster.manifest.history.cluster_id.hex()):
+        push_to(node.disk, make_node(node.disk, "/other", seed=2).history_path)
+    assert push_to(node.disk, node.history_path).did == "copied"
 
 
 def test_an_archive_that_cp_began_is_continued(node: Node[SimDisk]) -> None:
@@ -192,7 +202,7 @@ def test_a_segment_that_is_not_whole_is_not_archived(node: Node[SimDisk]) -> Non
 def test_an_open_segment_is_not_archived(node: Node[SimDisk]) -> None:
     node.cluster.put("uncommitted", 1)
     push_to(node.disk, node.history_path)
-    with pytest.raises(RefusedByState, match="still open"):
+    with raises_with(RefusedByState, reason="open"):
         push_to(node.disk, node.cluster.log.segments()[-1].path)
 
 
