@@ -3,7 +3,8 @@
 That is the newest complete backup of the timeline, its checks, and the log after it. A listing gives only the
 first index of each segment, so the end of each unknown segment is read once. What was read is cached in the
 record `log/seals-<timeline>`, for the next leader. A file that differs from its cached listing entry is read
-completely. Losing the cache only costs requests.
+completely. Losing the cache only costs requests. It is not part of `log/headers`, which is too large to
+rewrite every few segments.
 """
 
 from __future__ import annotations
