@@ -19,7 +19,7 @@ a directory as the archive, and must not get into an empty directory where nothi
 the note in raft/archived tells this node that the file was stored before.
 
 A cluster that was made from another one's backup (--as-new-cluster) often starts with the settings of that
-cluster, and so with its archive. There nothing is archived until an operator has said once that it may be.
+cluster, and so with its archive. There nothing is archived until an operator has confirmed it.
 
 An `Archiver`, and its counters, live as long as the node; `run` lasts as long as one leadership. Cancelling
 `run` kills the command's process group.
@@ -52,8 +52,8 @@ from neumann.wal.segment import SegmentInfo
 
 _log = logging.getLogger(__name__)
 _GUARDED_COPY = re.compile(
-    r"""\s*(?:test|\[)\s+!\s+-[ef]\s+(?P<place>"[^"]+"|'[^']+'|[^\s"'|;&]+)(?:\s+\])?\s*&&"""
-    r"""(?:.*&&)?\s*(?:cp|mv)\s[^|;&]*\s(?P=place)\s*""",
+    r"""\s*(?:test|\[)\s+!\s+-[ef]\s+(?P<destination>"[^"]+"|'[^']+'|[^\s"'|;&]+)(?:\s+\])?\s*&&"""
+    r"""(?:.*&&)?\s*(?:cp|mv)\s[^|;&]*\s(?P=destination)\s*""",
     re.DOTALL,
 )
 """A command that refuses a file that is there, and else puts it there as its last step."""
@@ -93,7 +93,7 @@ class PeerSearch(NamedTuple):
 
 
 class ArchivedLog(Protocol):
-    """What the archiver needs from its node. All answers are current, and given on the event loop."""
+    """What the archiver needs from its node. All results are current, and come from the event loop."""
 
     def settings(self) -> Settings:
         """The present settings; a reload may change them."""
@@ -197,7 +197,7 @@ def _digest(command: str) -> str:
 
 
 class Archiver:
-    """See the module. Call `run` once for each leadership, and `wake` when there may be something to do."""
+    """Call `run` once for each leadership, and `wake` when there may be something to archive."""
 
     def __init__(self, env: Env, paths: Paths, log: ArchivedLog) -> None:
         self.status = ArchiveStatus()
@@ -235,7 +235,7 @@ class Archiver:
         self.wake()
 
     def lag(self) -> Lag:
-        """What the archive lacks now. Any node can answer from its own log."""
+        """What the archive lacks now. Any node can compute it from its own log."""
         archiving = self._log.archiving()
         waiting = self._log.sealed_segments(archiving.through)
         seconds = self._log.client_age_ns(archiving.through) / 1e9
@@ -351,7 +351,7 @@ class Archiver:
         try:
             await self._log.verify_or_repair(oldest.path)
             is_done = await self._push(oldest.path, oldest.name)
-            # If the segment is whole now, it was whole while the command read it. If not, the command must
+            # If the segment is intact now, it was intact while the command read it. If not, the command must
             # read it again.
             if is_done and self._log.settings().command:
                 is_done = await self._log.verify_or_repair(oldest.path)
@@ -368,22 +368,22 @@ class Archiver:
         """Handle entries that this log no longer has: archive them from a peer, or declare them lost."""
         name = names.segment_name(self._log.history().timeline, first)
         try:
-            found = await self._log.search_peers(first, last)
+            search = await self._log.search_peers(first, last)
         except (NeumannError, OSError) as error:
             await self._failed("missing", name, f"a peer has it, and it could not be fetched: {error}")
             return
-        if found.path:
-            if await self._push(found.path, found.name):
-                self._note(found.name)
-                self._pushed_through = found.last_index
-                self._env.disk.unlink(found.path)
-                await self._propose(found.last_index)
-        elif found.silent:
-            where = f"and {', '.join(found.silent)} did not report whether they have them"
+        if search.path:
+            if await self._push(search.path, search.name):
+                self._note(search.name)
+                self._pushed_through = search.last_index
+                self._env.disk.unlink(search.path)
+                await self._propose(search.last_index)
+        elif search.silent:
+            where = f"and {', '.join(search.silent)} did not report whether they have them"
             text = f"entries {first}..{last} are neither archived nor in the log here, {where}"
             await self._failed("missing", name, text)
         else:
-            await self._break(first, found.gone_through, "no voter has them any more")
+            await self._break(first, search.gone_through, "no voter has them any more")
 
     async def _break(self, first: int, last: int, reason: str) -> None:
         """Declare that no archive has these entries. Recovery then begins from a snapshot after them."""
@@ -445,14 +445,14 @@ class Archiver:
         """The file that made the command refuse this one; "" if it has the same bytes. None if there is none,
         or if the command does not say where it would be."""
         guarded = _GUARDED_COPY.fullmatch(settings.command)
-        if guarded is None or "%f" not in guarded["place"]:
+        if guarded is None or "%f" not in guarded["destination"]:
             return None
-        place = substitute(guarded["place"], path, name)
-        compare = f"test -f {place} && cmp -s {path} {place}"
-        for command, found in ((compare, ""), (f"test -f {place}", place)):
+        destination = substitute(guarded["destination"], path, name)
+        compare = f"test -f {destination} && cmp -s {path} {destination}"
+        for command, conflict in ((compare, ""), (f"test -f {destination}", destination)):
             end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
             if end.reason == "ok":
-                return found
+                return conflict
         return None
 
     def _read_note(self, command: str) -> list[str]:

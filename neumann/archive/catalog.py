@@ -143,7 +143,7 @@ class Catalog:
         self.names = disk.list(directory) if directory else []
         self._parts = self._read_parts()
         for name in self.names:
-            self._look_at(name)
+            self._add_name(name)
         self.is_empty = not self._paths and not self._parts
         self._cold = {
             key for key, paths in self._paths.items() if self._is_remote and is_cold(disk, paths[0])
@@ -291,22 +291,22 @@ class Catalog:
         is_open = self.is_tail(segment) and self.scan(segment, bodies=False).end is End.OPEN
         return is_open or segment.path.endswith(names.PART)
 
-    def is_corrupt(self, segment: SegmentFile, found: SegmentScan) -> bool:
+    def is_corrupt(self, segment: SegmentFile, scan: SegmentScan) -> bool:
         """Whether this scan of the segment shows corruption."""
-        return found.end is End.BROKEN or (found.end is End.OPEN and not self.is_partial(segment))
+        return scan.end is End.BROKEN or (scan.end is End.OPEN and not self.is_partial(segment))
 
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
         """Read a whole segment, once. With `bodies`, and in a part, every byte is checked; otherwise the
         frame headers."""
-        found = self._scanned(segment.path, bodies)
-        if found is None and segment.path in self._parts:
-            found, bodies = scan_part(self._parts[segment.path], segment.path), True
-        elif found is None:
+        scan = self._scanned(segment.path, bodies)
+        if scan is None and segment.path in self._parts:
+            scan, bodies = scan_part(self._parts[segment.path], segment.path), True
+        elif scan is None:
             data, is_own = self.read(segment), self.is_tail(segment)
-            found = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
+            scan = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
         if bodies or (segment.path, True) not in self._scans:
-            self._scans[segment.path, bodies] = found
-        return found
+            self._scans[segment.path, bodies] = scan
+        return scan
 
     def read(self, segment: SegmentFile) -> bytes:
         """The segment's bytes."""
@@ -338,11 +338,11 @@ class Catalog:
         ends of the files, and only of those that were not scanned."""
         indexes = self.first_indexes(timeline)
         keys = [(timeline, first) for first in indexes[max(0, bisect_right(indexes, index) - 2) :]]
-        found = {key: self._seal(key) for key in keys if key in self._loaded or self._is_known(key)}
-        unread = [key for key in keys if key not in found and key not in self._cold]
+        seals = {key: self._seal(key) for key in keys if key in self._loaded or self._is_known(key)}
+        unread = [key for key in keys if key not in seals and key not in self._cold]
         ends = self._prefetcher.each(_read_end, [self._paths[key][0] for key in unread])
-        found.update(zip(unread, map(seal_in, ends), strict=True))
-        return filter(None, map(found.get, keys))
+        seals.update(zip(unread, map(seal_in, ends), strict=True))
+        return filter(None, map(seals.get, keys))
 
     def _seal(self, key: _Key) -> Seal | None:
         if (segment := self._load(key, False)) is None:
@@ -358,10 +358,10 @@ class Catalog:
         """None if no file of this segment can be used."""
         if key in self._loaded and not (bodies and key in self._unread):
             return self._loaded[key]
-        path, found = self._paths[key][0], None
+        path, segment = self._paths[key][0], None
         if not bodies and self._is_known(key):
             size, scan = self._known[key]
-            found = SegmentFile(
+            segment = SegmentFile(
                 path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size
             )
             self._scans[path, False] = scan
@@ -370,21 +370,21 @@ class Catalog:
             self._scans.pop((path, False), None)
             self._unread.discard(key)
             paths = self._paths[key][key in self._cold :]
-            found = next(filter(None, (self._load_file(path, key) for path in paths)), None)
-        self._loaded[key] = found
-        return found
+            segment = next(filter(None, (self._load_file(path, key) for path in paths)), None)
+        self._loaded[key] = segment
+        return segment
 
     def _load_file(self, path: str, key: _Key) -> SegmentFile | None:
         try:
             if not self._is_remote or not path.startswith(f"{self.directory}/"):
-                return _decode_head(*_read_begin(self._disk, path), path, key)
+                return _decode_head(*_read_head(self._disk, path), path, key)
             data = self.read_path(path)
-            found = _decode_head(data, len(data), path, key)
+            segment = _decode_head(data, len(data), path, key)
         except (Corrupt, FormatTooNew) as error:
             self.problems.append(UnusableFile(path, *key, error))
             return None
         self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
-        return found
+        return segment
 
     def read_path(self, path: str) -> bytes:
         """All bytes of a file of the archive. A download is kept for the next read."""
@@ -396,10 +396,14 @@ class Catalog:
         return data
 
     def _scanned(self, path: str, bodies: bool) -> SegmentScan | None:
-        found = self._scans.get((path, True)) or self._scans.get((path, bodies))
-        if found is None and (whole := self._downloaded.get(path)) and (bodies or whole.end is End.SEALED):
-            return whole
-        return found
+        scan = self._scans.get((path, True)) or self._scans.get((path, bodies))
+        if (
+            scan is None
+            and (downloaded := self._downloaded.get(path))
+            and (bodies or downloaded.end is End.SEALED)
+        ):
+            return downloaded
+        return scan
 
     def _is_known(self, key: _Key) -> bool:
         is_archived = key in self._known and self._paths[key][0].endswith(names.SEGMENT)
@@ -416,27 +420,27 @@ class Catalog:
 
     # --- the listing -----------------------------------------------------------------------------
 
-    def _look_at(self, name: str) -> None:
+    def _add_name(self, name: str) -> None:
         path = f"{self.directory}/{name}"
         if (key := names.parse_segment(name)) is not None:
             self._paths[key] = [path]
         elif (timeline := names.parse_history(name)) is not None:
-            self._look_at_history(path, timeline)
+            self._add_history_file(path, timeline)
         elif (timeline := names.parse_retired(name)) is not None:
             self.retired.add(timeline)
         elif names.parse_part(name) is None:
             self.unknown.append(name)
 
-    def _look_at_history(self, path: str, timeline: Timeline) -> None:
+    def _add_history_file(self, path: str, timeline: Timeline) -> None:
         try:
-            found = history_format.decode(read_file(self._disk, path), path)
-            if found.timeline != timeline:
-                raise Corrupt(f"{path}: is the history of {found.timeline}")
+            history = history_format.decode(read_file(self._disk, path), path)
+            if history.timeline != timeline:
+                raise Corrupt(f"{path}: is the history of {history.timeline}")
         except (Corrupt, FormatTooNew, ColdObject) as error:  # a backup's manifest has the history too
             error.detail["file_kind"] = "history"
             self.problems.append(UnusableFile(path, timeline, 0, error))
         else:
-            self.add_history(found)
+            self.add_history(history)
 
     def _index(self) -> None:
         self._indexes = {}
@@ -494,8 +498,8 @@ class Catalog:
                     break
                 parts = [part for part in parts if part not in covered]
                 if (timeline, segment.first_index) in map(_part_key, parts):
-                    found = self.scan(segment, bodies=True)
-                    why = found.corruption if found.end is End.BROKEN else "the archive reaches further"
+                    scan = self.scan(segment, bodies=True)
+                    why = scan.corruption if scan.end is End.BROKEN else "the archive reaches further"
                     self._drop_from_tail([segment], why)
         return parts
 
@@ -511,13 +515,13 @@ class Catalog:
             if own.end is End.SEALED and first > own.last.index:
                 continue
             try:
-                found = scan_part(data, part)
+                scan = scan_part(data, part)
             except (Corrupt, FormatTooNew):
-                found = None
-            if found is not None and found.last not in points:
-                if own.last not in {found.header.previous, *(one.end for one in headers_of(data, part))}:
+                scan = None
+            if scan is not None and scan.last not in points:
+                if own.last not in {scan.header.previous, *(one.end for one in headers_of(data, part))}:
                     return None
-            elif own.end is End.SEALED or (found is not None and found.end is not End.BROKEN):
+            elif own.end is End.SEALED or (scan is not None and scan.end is not End.BROKEN):
                 covered.add(part)
             elif part not in self._unreadable:  # only its size tells how far a corrupt part reaches
                 size = sum(one.frame_bytes for one in frames if one.first_index >= first)
@@ -556,7 +560,7 @@ def _part_key(path: str) -> _Key:
     return key
 
 
-def _read_begin(disk: Files, path: str) -> tuple[bytes, int]:
+def _read_head(disk: Files, path: str) -> tuple[bytes, int]:
     """The headers of a segment and of its first frame, and the size of the file."""
     file = disk.open(path)
     try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from neumann.archive.catalog import Catalog
 from neumann.errors import WrongHistory
 from neumann.format.manifest import Manifest
+from neumann.remedy import admin_command
 from neumann.wal.segment_file import End
 
 
@@ -20,7 +21,7 @@ def contradiction(catalog: Catalog, manifest: Manifest) -> WrongHistory | None:
     return WrongHistory(
         f"backup {manifest.snapshot_id} contradicts the log of timeline {manifest.history.timeline}: "
         "they come from two copies of one cluster",
-        remedy=f"give each copy its own repository; neumann-admin backup-delete {manifest.snapshot_id}",
+        remedy="give each copy its own repository; " + admin_command("backup-delete", manifest.snapshot_id),
     )
 
 

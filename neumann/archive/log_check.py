@@ -112,22 +112,22 @@ def exit_code_of(problems: Sequence[NeumannError]) -> int:
 
 def _foreign_files(catalog: Catalog) -> list[NeumannError]:
     """Errors for files of more than one cluster, and for timelines without a history file."""
-    found: list[NeumannError] = []
+    problems: list[NeumannError] = []
     clusters = sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids())
     if len(clusters) > 1:
-        found.append(WrongHistory(f"files of {len(clusters)} clusters: {' and '.join(clusters)}"))
+        problems.append(WrongHistory(f"files of {len(clusters)} clusters: {' and '.join(clusters)}"))
     corrupt = {problem.timeline for problem in catalog.problems if not problem.first_index}
     for timeline in sorted(
         {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - corrupt
     ):
-        found.append(
+        problems.append(
             ArchiveGap(
                 f"timeline {timeline}: its history file is missing from the archive",
                 remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
                 detail={"file_kind": "history"},
             )
         )
-    return found
+    return problems
 
 
 def _join(before: LogRange, after: LogRange) -> LogRange:

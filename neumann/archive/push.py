@@ -123,8 +123,8 @@ def _find_history(disk: Files, file: _File) -> str:
     beside = posixpath.dirname(file.path)
     above = posixpath.dirname(beside)
     history_name = names.history_name(file.timeline)
-    where = (f"{directory}/{history_name}" for directory in (beside, above, f"{above}/{names.RAFT}"))
-    return next((path for path in where if disk.exists(path)), "")
+    candidates = (f"{directory}/{history_name}" for directory in (beside, above, f"{above}/{names.RAFT}"))
+    return next((path for path in candidates if disk.exists(path)), "")
 
 
 def _examine(name: str, data: bytes, path: str) -> _File:
@@ -136,10 +136,10 @@ def _examine(name: str, data: bytes, path: str) -> _File:
             raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
         return _File(path, name, data, history.cluster_id, timeline, history)
     if names.is_tail_name(name):
-        found = intact_frames(data, path)
-        header = found.header
-        if found.bytes != len(data) or name != names.tail_name(
-            header.timeline, header.first_index, found.last.index
+        intact = intact_frames(data, path)
+        header = intact.header
+        if intact.bytes != len(data) or name != names.tail_name(
+            header.timeline, header.first_index, intact.last.index
         ):
             raise Corrupt(f"{path}: does not hold exactly the entries that its name says")
         return _File(path, name, data, header.cluster_id, header.timeline, None)
@@ -179,9 +179,9 @@ def _check_archive(target: Backend, file: _File, create: bool) -> None:
 
 def _missing_history(directory: str, file: _File) -> RefusedByState:
     path = file.history_path or f"DATA_DIR/raft/{names.history_name(file.timeline)}"
-    where = "" if file.history_path else ", with the data directory of the node that leads"
+    hint = "" if file.history_path else ", with the data directory of the node that leads"
     command = admin_command("wal-push", "--create", path, directory)
-    return ownership.not_mounted(directory, file.timeline, command + where)
+    return ownership.not_mounted(directory, file.timeline, command + hint)
 
 
 # --- the copy ------------------------------------------------------------------------------------

@@ -35,14 +35,14 @@ def read_back(
             f"archive_command exited with 0, but {path} is not there",
             remedy="does archive_command write to this directory? is it the mounted one?",
         ) from error
-    found = scan_segment(data, path, bodies=True)
-    if found.header.cluster_id != cluster_id:
-        raise WrongHistory(f"{path} is of cluster {found.header.cluster_id.hex()}, not of {cluster_id.hex()}")
-    if found.end is not End.SEALED:
+    scan = scan_segment(data, path, bodies=True)
+    if scan.header.cluster_id != cluster_id:
+        raise WrongHistory(f"{path} is of cluster {scan.header.cluster_id.hex()}, not of {cluster_id.hex()}")
+    if scan.end is not End.SEALED:
         raise Corrupt(
-            f"archive_command exited with 0, but {found.corruption}",
+            f"archive_command exited with 0, but {scan.corruption}",
             remedy="wal-push exits with 0 only when the file is complete and durable",
         )
-    if all(known.name != point for known in found.points):
+    if all(known.name != point for known in scan.points):
         raise WrongHistory(f"{path} does not hold the restore point {point}: it belongs to another log")
     return ReadBack(path, len(data))

@@ -45,12 +45,12 @@ _AGAIN_S = 0.2
 _PATIENCE = 50
 _CLOSING_MAX = 4
 
-Ask = Callable[[str, str, list[object], float], Awaitable[Any]]
+Rpc = Callable[[str, str, list[object], float], Awaitable[Any]]
 """An RPC: (address, method, params, time limit in seconds)."""
 
 
 class ReceiverLag(NamedTuple):
-    """Where the archive ends, and how far that is behind the commit index of the node that was asked."""
+    """Where the archive ends, and how far that is behind the commit index of the source node."""
 
     last_index: int
     entries: int
@@ -156,12 +156,12 @@ class Parts:
         log does not reach back to it."""
         base, segments, parts = self.last, [], []
         for name in self._target.list():
-            if (found := names.parse_segment(name)) is not None and found[0] == self._timeline:
-                segments.append((found[1], name))
+            if (parsed := names.parse_segment(name)) is not None and parsed[0] == self._timeline:
+                segments.append((parsed[1], name))
             if names.is_tail_name(name):
                 continue  # a stopping node gave it to archive_command, and it never changes
-            if (found := names.parse_part(name)) is not None and found[0] == self._timeline:
-                parts.append((found[1], name))
+            if (parsed := names.parse_part(name)) is not None and parsed[0] == self._timeline:
+                parts.append((parsed[1], name))
         end = next(filter(None, (self._end_of(name) for _, name in sorted(segments, reverse=True))), None)
         self.last = end or base
         waiting = self._closer.waiting if self._closer is not None else []
@@ -216,12 +216,12 @@ class Parts:
         self._held += data
 
     def _finish(self) -> None:
-        """The segment is whole."""
-        whole = CompleteSegment(self.last, self.name, bytes(self._held), tuple(self._parts))
+        """The segment is complete."""
+        segment = CompleteSegment(self.last, self.name, bytes(self._held), tuple(self._parts))
         if self._closer is not None:
-            self._closer.close(whole)
+            self._closer.close(segment)
         else:
-            whole.close(self._target)
+            segment.close(self._target)
         self.name = ""
         self._held.clear()
         self._parts.clear()
@@ -233,47 +233,47 @@ class Parts:
         assert held is not None, f"{name} was listed"
         if len(held.data) < SEGMENT_HEADER_BYTES:
             return None
-        found = intact_frames(held.data, f"{self._target.location}/{name}")
-        return found.last if found.sealed else found.header.previous
+        intact = intact_frames(held.data, f"{self._target.location}/{name}")
+        return intact.last if intact.sealed else intact.header.previous
 
     def _take_up(self, name: str) -> bool:
-        """Continue a part: keep its whole frames, and ask for the rest again. What is kept is written again,
+        """Continue a part: keep its intact frames, and request the rest again. What is kept is written again,
         because the last run's fsync may have failed, and another fsync alone would not repair that. False if
         it has lost its end."""
         held = self._target.read(name)
         try:
-            found = intact_frames(held.data if held else b"", f"{self._target.location}/{name}")
+            intact = intact_frames(held.data if held else b"", f"{self._target.location}/{name}")
         except (Corrupt, FormatTooNew):
             self._target.remove(name)
             return False
         assert held is not None
-        if found.bytes == SEGMENT_HEADER_BYTES:  # the next part needs this name
+        if intact.bytes == SEGMENT_HEADER_BYTES:  # the next part needs this name
             self._target.remove(name)
             return False
-        if self._target.capabilities.append or found.bytes < len(held.data):
-            self._target.replace(name, held.data[: found.bytes], held)
+        if self._target.capabilities.append or intact.bytes < len(held.data):
+            self._target.replace(name, held.data[: intact.bytes], held)
         self.name = self.name or name.removesuffix(names.PART)
-        self._held += held.data[SEGMENT_HEADER_BYTES if self._parts else 0 : found.bytes]
+        self._held += held.data[SEGMENT_HEADER_BYTES if self._parts else 0 : intact.bytes]
         self._parts.append(name)
-        self._part_bytes = found.bytes
-        self.last = found.last
-        if found.sealed:
+        self._part_bytes = intact.bytes
+        self.last = intact.last
+        if intact.sealed:
             self._finish()
-        return found.bytes == len(held.data)
+        return intact.bytes == len(held.data)
 
 
 async def receive(
-    ask: Ask,
+    call: Rpc,
     addresses: Sequence[str],
     target: Backend,
-    told: Callable[[ReceiverLag], None],
+    report: Callable[[ReceiverLag], None],
     *,
     closer: Closer | None = None,
     once: bool = False,
 ) -> None:
-    """Receive until cancelled, or with `once` until everything committed is received. Calls `told` after each
-    answer. NeumannError if waiting does not help. If a node does not answer, the next of `addresses` is
-    asked. Without a `closer`, nothing is received while a segment is closed."""
+    """Receive until cancelled, or with `once` until everything committed is received. Calls `report` after
+    each response. NeumannError if waiting does not help. If a node does not respond, the next of `addresses`
+    is tried. Without a `closer`, nothing is received while a segment is closed."""
     turn = 0
     parts: Parts | None = None
     failures = 0
@@ -281,7 +281,7 @@ async def receive(
         address = addresses[turn % len(addresses)]
         try:
             if parts is None:
-                log = await _describe(ask, address)
+                log = await _describe(call, address)
                 push_bytes(
                     names.history_name(log.history.timeline), history_format.encode(log.history), target
                 )
@@ -290,7 +290,7 @@ async def receive(
                 identity: list[object] = [log.history.cluster_id, str(log.history.timeline)]
             last = parts.last
             params = [*identity, last.index, last.chain, READ_BYTES_MAX, _WAIT_S]
-            commit, now_ns, data = await ask(address, "log.read", params, _CALL_TIMEOUT_S)
+            commit, now_ns, data = await call(address, "log.read", params, _CALL_TIMEOUT_S)
             frames = decode_run(data) if data else ()
             parts.accept(frames)
             if closer is not None:
@@ -312,15 +312,15 @@ async def receive(
             ) from error
         behind = commit - parts.last.index
         seconds = max(0, now_ns - frames[-1].header.time_ns) / 1e9 if behind and frames else 0.0
-        told(ReceiverLag(parts.last.index, behind, seconds, parts.name, parts.part_bytes))
+        report(ReceiverLag(parts.last.index, behind, seconds, parts.name, parts.part_bytes))
         if once and not behind:
             return
         if frames and target.append_interval_s:
             await asyncio.sleep(target.append_interval_s)
 
 
-async def _describe(ask: Ask, address: str) -> LogDescription:
-    match await ask(address, "log.describe", [], _CALL_TIMEOUT_S):
+async def _describe(call: Rpc, address: str) -> LogDescription:
+    match await call(address, "log.describe", [], _CALL_TIMEOUT_S):
         case (bytes() as history, (int() as index, int() as term, int() as chain)):
             return LogDescription(history_format.decode(history, address), LogPoint(index, term, chain))
     raise NeumannError(f"{address} does not know log.describe", remedy="is it of an older release?")

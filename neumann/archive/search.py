@@ -45,33 +45,33 @@ class Entry(NamedTuple):
     conditional: bool
 
 
-def search(catalog: Catalog, query: Query, wrong: list[NeumannError]) -> Iterator[Entry]:
-    """The matching entries, oldest first in each timeline. Adds to `wrong` what could not be read."""
+def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
+    """The matching entries, oldest first in each timeline. Adds to `problems` what could not be read."""
     assert query.op is None or query.op in OPERATIONS
     for timeline in catalog.timelines:
-        yield from _in_timeline(catalog, timeline, query, wrong)
-    wrong += [problem.error for problem in catalog.problems if problem.error not in wrong]
+        yield from _in_timeline(catalog, timeline, query, problems)
+    problems += [problem.error for problem in catalog.problems if problem.error not in problems]
 
 
 def _in_timeline(
-    catalog: Catalog, timeline: Timeline, query: Query, wrong: list[NeumannError]
+    catalog: Catalog, timeline: Timeline, query: Query, problems: list[NeumannError]
 ) -> Iterator[Entry]:
     first = catalog.index_at(timeline, query.from_ns)
     end = catalog.index_after(timeline, query.to_ns) if query.to_ns else NO_END
     try:
         catalog.require_warm(catalog.keys(timeline, first, end - 1))
     except ColdObject as error:
-        wrong.append(error)
+        problems.append(error)
     last: LogPoint | None = None
     for segment in catalog.walk(timeline, first, end - 1, bodies=True):
-        wrong += [problem.error for problem in catalog.problems if problem.error not in wrong]
+        problems += [problem.error for problem in catalog.problems if problem.error not in problems]
         if 0 < query.to_ns < segment.first_time_ns:
             return
         read = catalog.scan(segment, bodies=True)
         if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
-            wrong.append(gap(timeline, last.index + 1, segment.first_index - 1))
+            problems.append(gap(timeline, last.index + 1, segment.first_index - 1))
         if catalog.is_corrupt(segment, read):
-            wrong.append(Corrupt(read.corruption))
+            problems.append(Corrupt(read.corruption))
         last = read.last
         yield from _in_segment(catalog, segment, read.last.index, query)
 
@@ -97,14 +97,14 @@ def _in_frame(
     for index, command in enumerate(commands, header.first_index):
         try:
             rows = _rows(command)
-            found = [row for row in rows if _matches(row, query)]
+            matching = [row for row in rows if _matches(row, query)]
         except (ValueError, TypeError, IndexError):
             continue  # it can't be decoded, so it changed nothing (R3)
-        if found:
-            op, table, key, _ = found[0]
+        if matching:
+            op, table, key, _ = matching[0]
             conditional = any(row[3] is not None for row in rows)
             yield Entry(
-                timeline, index, header.time_ns, _NAMES[op], table, key, len(found), len(rows), conditional
+                timeline, index, header.time_ns, _NAMES[op], table, key, len(matching), len(rows), conditional
             )
 
 

@@ -26,9 +26,9 @@ def directory(files: Files, name: str, what: str) -> str:
     path = normalize(name, what)
     if not files.exists(path):
         raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")
-    found = files.stat(path)
-    if not found.is_directory:
-        raise BadInput(f"{what} {path} is a {found.kind}", remedy="name the directory that contains it")
+    stat = files.stat(path)
+    if not stat.is_directory:
+        raise BadInput(f"{what} {path} is a {stat.kind}", remedy="name the directory that contains it")
     return path
 
 
@@ -39,13 +39,13 @@ def tail(files: Files, name: str) -> str:
         return ""
     root = directory(files, name, "--include-tail")
     below = f"{root}/{names.RAFT}/{names.WAL}"
-    found = below if files.exists(below) else root
-    if not any(map(names.parse_segment, files.list(found))):
+    wal = below if files.exists(below) else root
+    if not any(map(names.parse_segment, files.list(wal))):
         raise NotFound(
-            f"--include-tail {found} has no log segments",
+            f"--include-tail {wal} has no log segments",
             remedy="name a data directory or its raft/wal; omit the option if that node has lost its log",
         )
-    return found
+    return wal
 
 
 def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str = "") -> Source:

@@ -46,7 +46,7 @@ class TargetKind(Enum):
 
 
 class Target(NamedTuple):
-    """Where to recover to. `text` is what the person wrote. The kind says which of the other fields counts.
+    """Where to recover to. `text` is what the operator wrote. The kind says which of the other fields counts.
 
     A time includes the frame of exactly this time. `exclusive` stops just before the frame, entry or restore
     point.
@@ -117,10 +117,10 @@ def parse_time(text: str, now_ns: int = 0) -> int:
             remedy=f"write {exact}Z if that is UTC, or {exact}+01:00 with the offset of your zone",
         )
     try:
-        whole = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
+        parsed = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
     except ValueError as error:
         raise BadInput(f"invalid time {text!r}: {error}", remedy=_LIKE) from error
-    seconds = int(whole.timestamp())
+    seconds = int(parsed.timestamp())
     if seconds < 0:
         raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)
     return seconds * NS_PER_S + _fraction_ns(fraction)

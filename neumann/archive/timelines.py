@@ -56,23 +56,25 @@ class Stretch(NamedTuple):
 
 def stretches(history: History) -> list[Stretch]:
     """The lineage that ends with this history, oldest stretch first."""
-    line = []
+    lineage = []
     for number in range(len(history.records)):
         part = History(history.cluster_id, history.records[: number + 1])
         is_last = number + 1 == len(history.records)
-        line.append(Stretch(part, part.base, NO_FORK if is_last else history.records[number + 1].fork_index))
-    return line
+        lineage.append(
+            Stretch(part, part.base, NO_FORK if is_last else history.records[number + 1].fork_index)
+        )
+    return lineage
 
 
-def position_of_index(line: list[Stretch], index: int) -> Position:
+def position_of_index(lineage: list[Stretch], index: int) -> Position:
     """The stretch of an index. BadInput for an index between a fork and the next base: no entry has it."""
-    for number, stretch in enumerate(line):
+    for number, stretch in enumerate(lineage):
         if index == stretch.base.index or stretch.base.index < index <= stretch.fork_index:
             return number, index
-    before = [stretch for stretch in line if stretch.base.index < index]
+    before = [stretch for stretch in lineage if stretch.base.index < index]
     if not before:
         return 0, index
-    after = line[len(before)]
+    after = lineage[len(before)]
     raise BadInput(
         f"no entry has index {index}: timeline {before[-1].timeline} was left at {before[-1].fork_index}, "
         f"and {after.timeline} starts after {after.base.index}",
@@ -81,7 +83,7 @@ def position_of_index(line: list[Stretch], index: int) -> Position:
 
 
 class Lineage(NamedTuple):
-    """A timeline with its ancestors. `ended_ns` is when it gave way to another one, None if it has not."""
+    """A timeline with its ancestors. `ended_ns` is when another one fenced it, None if it has not."""
 
     history: History
     ended_ns: int | None
@@ -93,7 +95,7 @@ class Lineage(NamedTuple):
 
     @property
     def made_ns(self) -> int:
-        """When the timeline was made. The first one is older than any time."""
+        """When the timeline was created. The first one is older than any time."""
         newest = self.history.records[-1]
         return newest.time_ns if newest.parent is not None else 0
 
@@ -104,48 +106,58 @@ def lineages_in(catalog: Catalog) -> list[Lineage]:
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
     why the time counts first. It is never lower in a higher timeline of today.
     """
-    found = [Lineage(history, ended_ns(catalog, history.timeline)) for history in catalog.histories.values()]
-    return sorted(found, key=lambda line: (line.made_ns, line.timeline))
+    lineages = [
+        Lineage(history, ended_ns(catalog, history.timeline)) for history in catalog.histories.values()
+    ]
+    return sorted(lineages, key=lambda lineage: (lineage.made_ns, lineage.timeline))
 
 
 def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
-    """When this timeline gave way to another one, None if it has not. Clients write nothing after that."""
+    """When another timeline fenced this one, None if none has. Clients write nothing after that."""
     for segment in catalog.newest_first(timeline):
-        found = catalog.scan(segment, bodies=False)
-        if found.ended_ns is not None or found.entries:
-            return found.ended_ns
+        scan = catalog.scan(segment, bodies=False)
+        if scan.ended_ns is not None or scan.entries:
+            return scan.ended_ns
     return None
 
 
 def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
-    """The lineage that the target means. WrongHistory if only a person can decide.
+    """The lineage that the target means. WrongHistory if only an operator can decide.
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
-    lines = lineages_in(catalog)
-    own = [line.history for line in lines if str(line.timeline) == running and line.ended_ns is None]
+    lineages = lineages_in(catalog)
+    own = [
+        lineage.history
+        for lineage in lineages
+        if str(lineage.timeline) == running and lineage.ended_ns is None
+    ]
     if own:
-        lines = [line for line in lines if own[0].descends_from(line.history)]
+        lineages = [lineage for lineage in lineages if own[0].descends_from(lineage.history)]
     else:
-        kept = [line.history for line in lines if line.timeline not in catalog.retired]
+        kept = [lineage.history for lineage in lineages if lineage.timeline not in catalog.retired]
         if target.kind is TargetKind.TIME:
-            kept += [line.history for line in lines if any(one.descends_from(line.history) for one in kept)]
-        lines = [line for line in lines if line.history in kept] or lines
+            kept += [
+                lineage.history
+                for lineage in lineages
+                if any(one.descends_from(lineage.history) for one in kept)
+            ]
+        lineages = [lineage for lineage in lineages if lineage.history in kept] or lineages
     if target.kind is TargetKind.TIME:
         until_ns = target.time_ns - target.exclusive
-        found = [
-            line
-            for line in lines
-            if line.made_ns <= until_ns and (line.ended_ns is None or line.ended_ns >= until_ns)
+        candidates = [
+            lineage
+            for lineage in lineages
+            if lineage.made_ns <= until_ns and (lineage.ended_ns is None or lineage.ended_ns >= until_ns)
         ]
     else:
         until_ns = _FOREVER_NS
-        found = [line for line in lines if line.ended_ns is None]
-    if not found:
+        candidates = [lineage for lineage in lineages if lineage.ended_ns is None]
+    if not candidates:
         what = f"every timeline of the archive has ended before {target.text}"
-        raise _choice(catalog, what, lines, 0, until_ns)
-    chosen = found[-1]
-    if not own and (others := _rivals(catalog, lines, chosen, until_ns)):
+        raise _choice(catalog, what, lineages, 0, until_ns)
+    chosen = candidates[-1]
+    if not own and (others := _rivals(catalog, lineages, chosen, until_ns)):
         what = (
             f"{target.text} may mean either of {len(others) + 1} timelines: clients kept writing to an "
             "older one after the newest was created"
@@ -157,39 +169,43 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
     """The timelines that keep `latest` from meaning this one: newer ones, and older ones that clients wrote
     to after it was created."""
-    lines = [line for line in lineages_in(catalog) if line.timeline not in catalog.retired]
-    own = next((line for line in lines if line.timeline == timeline), None)
+    lineages = [lineage for lineage in lineages_in(catalog) if lineage.timeline not in catalog.retired]
+    own = next((lineage for lineage in lineages if lineage.timeline == timeline), None)
     if own is None:
         return []
-    older, newer = lines[: lines.index(own)], lines[lines.index(own) + 1 :]
-    found = _rivals(catalog, older, own, _FOREVER_NS) + [line for line in newer if line.ended_ns is None]
-    return [line.timeline for line in found]
+    older, newer = lineages[: lineages.index(own)], lineages[lineages.index(own) + 1 :]
+    rivals = _rivals(catalog, older, own, _FOREVER_NS) + [
+        lineage for lineage in newer if lineage.ended_ns is None
+    ]
+    return [lineage.timeline for lineage in rivals]
 
 
-def left_out_since(catalog: Catalog, latest: History, line: Lineage) -> int | None:
+def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int | None:
     """The time from which on `latest` lacks what clients wrote on this lineage. None if it lacks nothing."""
-    if line.history == latest:
+    if lineage.history == latest:
         return None
-    after_index, since_ns = line.history.base.index, line.made_ns
+    after_index, since_ns = lineage.history.base.index, lineage.made_ns
     for record in latest.records:
-        if record.parent == line.timeline:
+        if record.parent == lineage.timeline:
             after_index, since_ns = record.fork_index, record.fork_time_ns
-    return since_ns if has_writes(catalog, line.timeline, after_index=after_index) else None
+    return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
 
 
-def _rivals(catalog: Catalog, lines: Iterable[Lineage], chosen: Lineage, until_ns: int) -> list[Lineage]:
-    """The other lineages that have not ended, and took writes of clients after `chosen` was made."""
+def _rivals(catalog: Catalog, lineages: Iterable[Lineage], chosen: Lineage, until_ns: int) -> list[Lineage]:
+    """The other lineages that have not ended, and took writes of clients after `chosen` was created."""
     return [
-        line
-        for line in lines
-        if line != chosen
-        and line.ended_ns is None
-        and line.timeline not in catalog.retired
-        and has_writes(catalog, line.timeline, after_ns=chosen.made_ns, until_ns=until_ns)
+        lineage
+        for lineage in lineages
+        if lineage != chosen
+        and lineage.ended_ns is None
+        and lineage.timeline not in catalog.retired
+        and has_writes(catalog, lineage.timeline, after_ns=chosen.made_ns, until_ns=until_ns)
     ]
 
 
-def _choice(catalog: Catalog, what: str, lines: list[Lineage], after_ns: int, until_ns: int) -> WrongHistory:
+def _choice(
+    catalog: Catalog, cause: str, lineages: list[Lineage], after_ns: int, until_ns: int
+) -> WrongHistory:
     """The refusal that lists these lineages, with what clients wrote on each in that time."""
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
@@ -197,28 +213,28 @@ def _choice(catalog: Catalog, what: str, lines: list[Lineage], after_ns: int, un
         rows[entry.timeline] += entry.rows
         last_ns[entry.timeline] = entry.time_ns
     since = f"since {time_text(after_ns)}" if after_ns else "in all"
-    told = [
-        f"{line.timeline}, created {time_text(line.history.records[-1].time_ns)}, "
-        + (f"{rows[line.timeline]} rows {since}, the last {time_text(last)}" if last else "no rows")
-        for line in lines
-        for last in [last_ns.get(line.timeline, 0)]
+    summaries = [
+        f"{lineage.timeline}, created {time_text(lineage.history.records[-1].time_ns)}, "
+        + (f"{rows[lineage.timeline]} rows {since}, the last {time_text(last)}" if last else "no rows")
+        for lineage in lineages
+        for last in [last_ns.get(lineage.timeline, 0)]
     ]
-    choices = "; ".join(f"--timeline {line.timeline}" for line in lines)
+    choices = "; ".join(f"--timeline {lineage.timeline}" for lineage in lineages)
     return WrongHistory(
-        f"{what}: {'; '.join(told)}",
+        f"{cause}: {'; '.join(summaries)}",
         remedy=f"choose one: {choices}; or run timeline-retire for the others",
-        detail={"timelines": [str(line.timeline) for line in lines]},
+        detail={"timelines": [str(lineage.timeline) for lineage in lineages]},
     )
 
 
 def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
-    """The history of the timeline that a person named, in full or by a prefix such as `3-51d0`."""
-    found = [h for timeline, h in histories.items() if str(timeline).startswith(text)]
-    if text and len(found) == 1:
-        return found[0]
+    """The history of the timeline that an operator named, in full or by a prefix such as `3-51d0`."""
+    matches = [h for timeline, h in histories.items() if str(timeline).startswith(text)]
+    if text and len(matches) == 1:
+        return matches[0]
     known = ", ".join(map(str, sorted(histories)))
     raise WrongHistory(
-        f"{text!r} names {'no' if not found else 'more than one'} timeline", remedy=f"there are: {known}"
+        f"{text!r} names {'no' if not matches else 'more than one'} timeline", remedy=f"there are: {known}"
     )
 
 
@@ -237,13 +253,13 @@ def has_writes(
     if until_ns < _FOREVER_NS:
         last = min(last, catalog.index_after(timeline, until_ns) - 1)
     for segment in catalog.newest_first(timeline, last):
-        found = catalog.scan(segment, bodies=False)
-        if found.last_time_ns and (found.last.index <= after_index or found.last_time_ns <= after_ns):
+        scan = catalog.scan(segment, bodies=False)
+        if scan.last_time_ns and (scan.last.index <= after_index or scan.last_time_ns <= after_ns):
             return False
-        is_within = after_index < segment.first_index and found.last.index <= until_index
-        if found.entries and is_within and after_ns < found.first_time_ns <= found.last_time_ns <= until_ns:
+        is_within = after_index < segment.first_index and scan.last.index <= until_index
+        if scan.entries and is_within and after_ns < scan.first_time_ns <= scan.last_time_ns <= until_ns:
             return True  # without a read, which a segment in cold storage would refuse
-        if found.entries and any(
+        if scan.entries and any(
             header.kind is Kind.DATA
             and header.last_index > after_index
             and header.first_index <= until_index
