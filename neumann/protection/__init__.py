@@ -3,10 +3,10 @@
     service.py      `Protection`: attaches to a node, and starts a `Leadership` whenever it leads
     leadership.py   one leader's repairs and backups, and the status
     stream.py       uploads committed frames and sealed segments
-    watch.py        schedules probes, and compares their findings with the leader's log
+    monitor.py      schedules probes, and compares their findings with the leader's log
     probe.py        reads what a restore of `latest` needs, in a few requests
     log_files.py    blocking operations on the log in the repository
-    calls.py        runs those in threads, and repeats one that hangs
+    hedging.py      runs those in threads, and repeats one that hangs
     failures.py     the steps that are failing now
     jobs.py         backup, verification, expiry and listing, in a worker process
     listings.py     `backup-list` for the web console

@@ -26,8 +26,9 @@ from neumann.node.node import Node
 from neumann.protection import jobs, log_files
 from neumann.protection.failures import Failures
 from neumann.protection.hedging import Calls
-from neumann.protection.monitor import View, Watch, wait_for
+from neumann.protection.monitor import Monitor, View, wait_for
 from neumann.protection.stream import POLL_S, Stream
+from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
 from neumann.wal import SegmentInfo
 
@@ -41,13 +42,13 @@ _SCHEDULE_S = 1.0
 _QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
 _ARCHIVER_FAILURES_MAX = 3
-_AUTOMATIC = "the leader is repairing this; to follow it: neumann-admin cluster-status --wait 300"
+_AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('cluster-status', '--wait', 300)}"
 _CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
-_WAIT = "wait a few seconds: neumann-admin cluster-status --wait 30"
+_WAIT = f"wait a few seconds: {admin_command('cluster-status', '--wait', 30)}"
 
 
 class Leadership:
-    """See the module. It works from its construction until `cancel`."""
+    """It runs from its construction until `cancel`."""
 
     def __init__(self, node: Node, replica: Replica, calls: Calls) -> None:
         self.replica = replica
@@ -61,7 +62,7 @@ class Leadership:
         self._opened: Backend | None = None
         self._failures = Failures(replica.metrics.protected)
         self.stream = Stream(replica, self._backend, calls, self._failures)
-        self._watch = Watch(replica, self.location, self._repository, self.stream, calls, self._failures)
+        self._monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
         self._is_requested = False
         self._steps: list[tuple[str, str]] = []
         """What remains to do after a backup: (step, backup id)."""
@@ -71,7 +72,7 @@ class Leadership:
         self._failed_backup: StepResult | None = None
         self._reuploaded: set[str] = set()
         self._has_listed = self._is_listing_due = False
-        watch = self._watch
+        watch = self._monitor
         loops = self._stream_log, watch.run, watch.decide_conflicts, watch.clean, self._maintain
         self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
 
@@ -145,7 +146,7 @@ class Leadership:
         through, self.stream.is_hurried = self.replica.raft.commit_index, True
         is_alone, was_due = len(self.replica.raft.voters) == 1, False
         while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
-            view = self._watch.view
+            view = self._monitor.view
             if view is not None and self.stream.index >= through and not self.stream.garbage:
                 is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
                 was_due |= is_due
@@ -164,20 +165,20 @@ class Leadership:
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
 
     def _known_corruption(self) -> str:
-        return self._corruption(self._watch.view) if self._watch.view is not None else ""
+        return self._corruption(self._monitor.view) if self._monitor.view is not None else ""
 
     # --- repairs and backups -----------------------------------------------------------------------
 
     def request_backup(self) -> None:
         """Take a backup now."""
         self._is_requested = True
-        self._watch.changed.set()
+        self._monitor.changed.set()
 
     async def _maintain(self) -> None:
         attempts = 0
         while True:
-            await wait_for(self._watch.changed, _SCHEDULE_S)
-            view = self._watch.view
+            await wait_for(self._monitor.changed, _SCHEDULE_S)
+            view = self._monitor.view
             if view is None or self._is_blocked(view):
                 continue
             self._publish(view)
@@ -195,7 +196,7 @@ class Leadership:
                 self._failures.add(step, error)
                 if step == "backup":
                     self._failed_backup = StepResult("", self._clock.wall_ns(), str(error))
-            await self._watch.refresh()
+            await self._monitor.refresh()
             if self._steps and step not in self._failures.steps:
                 continue
             # A repair that never helps must not fill the repository with backups.
@@ -207,9 +208,9 @@ class Leadership:
         pause_s = (
             min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
         )
-        until_s, failures = self._watch.now_s + pause_s, self._failures
+        until_s, failures = self._monitor.now_s + pause_s, self._failures
         recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
-        while self._watch.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
+        while self._monitor.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
             await asyncio.sleep(_SCHEDULE_S)
 
     def _is_blocked(self, view: View) -> bool:
@@ -263,14 +264,14 @@ class Leadership:
 
     def _segments_to_repair(self, view: View) -> list[SegmentInfo]:
         """The missing and corrupt segments, if this node still has them all and has not tried in vain."""
-        wal, found = self.replica.wal, view.findings
-        if not view.hole or found.base is None or view.hole <= wal.base.index:
+        wal, findings = self.replica.wal, view.findings
+        if not view.hole or findings.base is None or view.hole <= wal.base.index:
             return []
         missing = [
             segment
             for segment in wal.segments()
             if view.hole <= segment.first_index <= segment.last_index <= self.replica.state.archiving.through
-            and found.segments.get(segment.first_index) is None
+            and findings.segments.get(segment.first_index) is None
         ]
         return [] if any(segment.name in self._reuploaded for segment in missing) else missing
 
@@ -303,7 +304,7 @@ class Leadership:
             return []
         ages = [(self._clock.wall_ns() - verified.time_ns) / 1e9]
         if self._verified is not None and self._verified[0] == verified.backup:
-            ages.append(self._watch.now_s - self._verified[1])
+            ages.append(self._monitor.now_s - self._verified[1])
         return [age for age in ages if age >= 0]
 
     def _backup_age_s(self, view: View) -> float:
@@ -314,14 +315,18 @@ class Leadership:
 
     def _newest_verified(self, view: View) -> StepResult | None:
         """With the time of the backup, not of its check."""
-        found = view.findings
-        last = {check.backup: check for check in reversed(found.checks.values())}
-        if found.base is not None and found.base.backup in last and not last[found.base.backup].error:
-            return StepResult(found.base.backup, found.base.time_ns)
-        base_index = found.base.point.index if found.base is not None else 0
+        findings = view.findings
+        last = {check.backup: check for check in reversed(findings.checks.values())}
+        if (
+            findings.base is not None
+            and findings.base.backup in last
+            and not last[findings.base.backup].error
+        ):
+            return StepResult(findings.base.backup, findings.base.time_ns)
+        base_index = findings.base.point.index if findings.base is not None else 0
         good = [
             check
-            for check in found.checks.values()
+            for check in findings.checks.values()
             if check.kind != DRILL
             and check.index < base_index
             and not (check.error or last[check.backup].error)
@@ -330,7 +335,7 @@ class Leadership:
         return StepResult(newest.backup, newest.time_ns) if newest is not None else None
 
     async def _back_up(self) -> None:
-        node, self._backup_started_s = self._node, self._watch.now_s
+        node, self._backup_started_s = self._node, self._monitor.now_s
         snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
         while (counted := await node.counts.ask(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
@@ -339,7 +344,7 @@ class Leadership:
         taken = await self._submit(
             jobs.TakeBackup(node.config, f"{node.paths.snapshots}/{snapshot}", count, info)
         )
-        _log.info("backup-create: %s, %d rows, %d bytes copied", taken.id, taken.rows, taken.moved_bytes)
+        _log.info("backup: %s, %d rows, %d bytes copied", taken.id, taken.rows, taken.moved_bytes)
         self._failed_backup, self._steps = None, [("verify", taken.id), ("expire", taken.id)]
 
     async def _verify(self, backup: str) -> None:
@@ -380,7 +385,7 @@ class Leadership:
         a bounded time: a repository that hangs must not hang the status."""
         try:
             async with asyncio.timeout(_REFRESH_S):
-                await self._watch.refresh(_FRESH_S)
+                await self._monitor.refresh(_FRESH_S)
                 while {problem.step for problem in self.status().problems} == {"starting"}:
                     await asyncio.sleep(POLL_S / 5)
         except TimeoutError:
@@ -388,7 +393,7 @@ class Leadership:
 
     def status(self) -> ProtectionStatus:
         """The one status that every interface shows."""
-        stream, view = self.stream, self._watch.view
+        stream, view = self.stream, self._monitor.view
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
         errors = (self._failures.error(step) for step in ("upload", "probe"))
@@ -397,7 +402,7 @@ class Leadership:
         )
         base = view.findings.base if view is not None else None
         window = None
-        if base is not None and not is_broken and not self._watch.is_stale and stream.is_confirmed:
+        if base is not None and not is_broken and not self._monitor.is_stale and stream.is_confirmed:
             last = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
             window = RestorableWindow(
                 str(self._history.timeline), base.point.index, last[0], base.time_ns, last[1]
@@ -442,18 +447,18 @@ class Leadership:
                 yield Problem(
                     "starting", f"the leader has not yet confirmed the log in {self.location}", _WAIT
                 )
-        elif self._watch.is_stale and not failing:
+        elif self._monitor.is_stale and not failing:
             yield Problem("probe", f"{self.location} does not respond", _CHECK_STORAGE)
         if view is None:
             return
         if corruption := self._corruption(view):
             yield Problem("restore", f"the latest state cannot be restored: {corruption}", _AUTOMATIC)
-        if (conflict := self._watch.conflict) is not None:
+        if (conflict := self._monitor.conflict) is not None:
             yield conflict
         every_s = self._node.config.backup.backup_every
         if 0 < 2 * every_s <= (age_s := self._backup_age_s(view)):
             cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
-            yield Problem("backup-age", cause, "neumann-admin backup-create && neumann-admin backup-verify")
+            yield Problem("backup-age", cause, "neumann-admin backup && neumann-admin backup-verify")
 
     def _publish(self, view: View) -> None:
         """Update the metrics that a node keeps after it has stopped leading."""

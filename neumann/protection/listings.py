@@ -24,7 +24,7 @@ _STORED_S, _STORED_WITH_PROBLEMS_S = 3600.0, 60.0
 
 
 class Listings:
-    """See the module."""
+    """Serves the listing of one node, and renews the stored one in the background."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -152,14 +152,14 @@ def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> Lo
         if len(page) < PAGE:
             break
         after = max(page)
-    segments = [name for name in listed if (found := names.parse_segment(name)) and found[0] == timeline]
+    segments = [name for name in listed if (parsed := names.parse_segment(name)) and parsed[0] == timeline]
     last = next(filter(None, (read_seal(backend, name, listed[name]) for name in reversed(segments))), None)
     parts = {
         name: entry.size
         for name, entry in listed.items()
-        if (found := names.parse_part(name))
-        and found[0] == timeline
-        and found[1] > (last.last_index if last else 0)
+        if (parsed := names.parse_part(name))
+        and parsed[0] == timeline
+        and parsed[1] > (last.last_index if last else 0)
     }
     for name in sorted(parts, reverse=True):
         if (read := read_part(backend, name)) is not None:

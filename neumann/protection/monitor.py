@@ -59,8 +59,8 @@ async def wait_for(event: asyncio.Event, timeout_s: float) -> None:
     event.clear()
 
 
-class Watch:
-    """See the module. `view` is the last result, and `changed` is set after each one."""
+class Monitor:
+    """`view` is the last result, and `changed` is set after each one."""
 
     def __init__(
         self,
@@ -150,51 +150,51 @@ class Watch:
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
         parts, writes, uploaded = dict(stream.parts), stream.writes, dict(stream.uploaded)
 
-        def look() -> tuple[RepositoryFiles, Findings, bool]:
+        def read() -> tuple[RepositoryFiles, Findings, bool]:
             repository, root = self._repository(), replica.paths.root
             is_inside = self._location.startswith("/") and _is_inside(self._location, root)
             return repository, probe(repository, self._history, commit_index, before, uploaded), is_inside
 
-        repository, found, is_inside = await self._calls.run(look, _PATIENCE_S)
+        repository, findings, is_inside = await self._calls.run(read, _PATIENCE_S)
         stream.uploaded = {
             name: one for name, one in stream.uploaded.items() if uploaded.get(name) is not one
         }
-        self._findings, capabilities = found, repository.backend.capabilities
+        self._findings, capabilities = findings, repository.backend.capabilities
         self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
-        if not found.is_complete:
+        if not findings.is_complete:
             return
-        end = found.end
-        hole = end + 1 if end < archived or max(found.segments, default=0) > end else 0
+        end = findings.end
+        hole = end + 1 if end < archived or max(findings.segments, default=0) > end else 0
         fault = None
         if is_inside:
             cause = f"{self._location} is inside the data directory, and would be lost with it"
             fault = Problem("location", cause, log_files.OWN_REPOSITORY)
-        elif index := self._foreign_index(found):
+        elif index := self._foreign_index(findings):
             error = log_files.second_writer(repository.backend, self._history.timeline, index)
             fault, stream.is_attached = Problem("second-writer", error.message, error.remedy), False
-        elif found.base is not None:
-            stream.garbage |= {name for name in found.parts if first_index_of(name) <= end}
-            self._check_parts(found, parts, writes == stream.writes and writes % 2 == 0)
-        self.view = View(found, end, hole, fault, *started)
+        elif findings.base is not None:
+            stream.garbage |= {name for name in findings.parts if first_index_of(name) <= end}
+            self._check_parts(findings, parts, writes == stream.writes and writes % 2 == 0)
+        self.view = View(findings, end, hole, fault, *started)
 
-    def _foreign_index(self, found: Findings) -> int:
+    def _foreign_index(self, findings: Findings) -> int:
         """An index at which the repository contradicts this node's log, or 0."""
         wal = self._replica.wal
-        points = [found.base.point if found.base else None, *found.segments.values()]
+        points = [findings.base.point if findings.base else None, *findings.segments.values()]
         ends = (point for point in points if point is not None and point.index >= wal.base.index)
         return next((point.index for point in ends if wal.end_at(point.index) != point), 0)
 
-    def _check_parts(self, found: Findings, before: dict[str, int], is_idle: bool) -> None:
+    def _check_parts(self, findings: Findings, before: dict[str, int], is_idle: bool) -> None:
         """Compare the parts of the open segment with what the stream had written `before` the probe."""
         stream = self._stream
-        sealed = max(found.end, self._replica.archiving.archiver.pushed_through)
+        sealed = max(findings.end, self._replica.archiving.archiver.pushed_through)
         expected = {name: size for name, size in before.items() if first_index_of(name) > sealed}
-        there = {name: one.size for name, one in found.parts.items() if first_index_of(name) > sealed}
-        lost = (name not in there or there[name] < size for name, size in expected.items())
-        if found.has_changed_part or any(lost):
+        listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
+        lost = (name not in listed or listed[name] < size for name, size in expected.items())
+        if findings.has_changed_part or any(lost):
             stream.distrust_parts()
             stream.is_attached = False
-        elif is_idle and there != expected:
+        elif is_idle and listed != expected:
             stream.is_attached = False  # another writer: attaching tells whether it has the same log
 
     def _is_decided(self, findings: Findings) -> bool:
@@ -208,7 +208,7 @@ class Watch:
         while True:
             await self._others_changed.wait()
             self._others_changed.clear()
-            if self.view is None or not (found := self.view.findings).others or self._is_decided(found):
+            if self.view is None or not (findings := self.view.findings).others or self._is_decided(findings):
                 continue
             job = jobs.FindConflict(self._history.timeline)
             try:
@@ -219,7 +219,7 @@ class Watch:
                 self._others_changed.set()
             else:
                 self._failures.clear("timelines")
-                self._conflict = _Conflict(found.others, found.activity, problem, self.now_s)
+                self._conflict = _Conflict(findings.others, findings.activity, problem, self.now_s)
 
     async def clean(self) -> None:
         """Delete the parts that segments have replaced. Runs until cancelled."""

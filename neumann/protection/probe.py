@@ -111,25 +111,25 @@ def probe(
     listed = run.list_log()
     run.read_log(listed)
     run.find_others(listed, [names.snapshot_name(*one) for one in backups if one[0] >= highest])
-    if run.found.unsaved > _UNSAVED_MAX:
-        repository.write_record(LOG, record, {"files": run.found.cache})
-        run.found.unsaved = 0
-    return run.found
+    if run.findings.unsaved > _UNSAVED_MAX:
+        repository.write_record(LOG, record, {"files": run.findings.cache})
+        run.findings.unsaved = 0
+    return run.findings
 
 
 class _Probe:
     def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
         self.backend = repository.backend
-        self.found = Findings(unsaved=before.unsaved, read_files=before.read_files)
+        self.findings = Findings(unsaved=before.unsaved, read_files=before.read_files)
         self._repository = repository
         self._history = history
         self._before = before
         self._suspects: set[str] = set()
 
     def _remember(self, key: str, value: list[Any], *, is_urgent: bool = False) -> None:
-        self.found.cache[key] = value
+        self.findings.cache[key] = value
         if self._before.cache.get(key) != value:
-            self.found.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
+            self.findings.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
 
     # --- the base backup ---------------------------------------------------------------------------
 
@@ -153,10 +153,10 @@ class _Probe:
             if all(name in files for name in wanted):
                 check = self._read_checks(backups, backup)
                 is_changed = self._have_changed(f"{backup} {check}", dict(files[name] for name in wanted))
-                self.found.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
+                self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed)
                 return
         if not history.base.index:
-            self.found.base = Base("", history.base, 0)
+            self.findings.base = Base("", history.base, 0)
         self._read_checks(backups, "")
 
     def _entries(self, directory: str) -> dict[str, tuple[str, Entry]]:
@@ -181,14 +181,14 @@ class _Probe:
             if check is None and (name in unread or name == last_of_base):
                 check = read_check(self._repository, name)
             if check is not None and check.timeline in ("", str(self._history.timeline)):
-                self.found.checks[name] = check
+                self.findings.checks[name] = check
         return last_of_base
 
     # --- the log -----------------------------------------------------------------------------------
 
     def list_log(self) -> dict[str, Entry]:
         """List wal/, skipping this timeline's log before the base, and older ones before their last file."""
-        history, base = self._history, self.found.base
+        history, base = self._history, self.findings.base
         starts = {
             one.parent: after_index(one.parent, one.fork_index) for one in history.records if one.parent
         }
@@ -212,23 +212,23 @@ class _Probe:
 
     def read_log(self, listed: Mapping[str, Entry]) -> None:
         """Find the segments and parts after the base."""
-        found, timeline = self.found, self._history.timeline
-        after = (found.base.point if found.base is not None else self._history.base).index
+        findings, timeline = self.findings, self._history.timeline
+        after = (findings.base.point if findings.base is not None else self._history.base).index
         own = {
             name: one[1] for name in listed if (one := _parse(name)) and one[0] == timeline and one[1] > after
         }
-        found.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
-        found.has_changed_part = any(
+        findings.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
+        findings.has_changed_part = any(
             old.size == new.size and old.version != new.version
             for name, old in self._before.parts.items()
-            if (new := found.parts.get(name)) is not None
+            if (new := findings.parts.get(name)) is not None
         )
-        segments = {name: listed[name] for name in own if name not in found.parts}
-        found.log_bytes = sum(entry.size for entry in segments.values())
+        segments = {name: listed[name] for name in own if name not in findings.parts}
+        findings.log_bytes = sum(entry.size for entry in segments.values())
         # A check records its result with a backup. Without one, only its list of losses shows what it found.
         # The same holds if a later check of that backup passed without reading the log.
-        failed = {check.backup for check in found.checks.values() if check.error}
-        needs_losses = found.base is not None and found.base.backup in {"", *failed}
+        failed = {check.backup for check in findings.checks.values() if check.error}
+        needs_losses = findings.base is not None and findings.base.backup in {"", *failed}
         try:
             lost = read_losses(self._repository).segments if needs_losses else []
         except Corrupt:  # a failed probe would stop the backup that repairs this, and every check reports it
@@ -237,18 +237,18 @@ class _Probe:
         for name in reported:
             self._remember(f"reported {name}", [])
         self._suspects = {name for name in reported if f"reported {name}" not in self._before.cache}
-        found.has_changed_part |= not self._suspects.isdisjoint(found.parts)
+        findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
         for name, end in self._read_ends(segments):
-            found.segments[own[name]] = LogPoint(*end[:3]) if end else None
+            findings.segments[own[name]] = LogPoint(*end[:3]) if end else None
 
     def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, list[int]]]:
         """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
         cache = self._before.cache
         unknown = [name for name, one in files.items() if cache.get(name, [])[:2] != [one.size, one.version]]
         unknown += sorted(self._suspects.intersection(files).difference(unknown))
-        self.found.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
+        self.findings.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
         unknown = unknown[:_NEW_SEGMENTS_MAX]
-        self.found.read_files += len(unknown)
+        self.findings.read_files += len(unknown)
         threads = min(self.backend.capabilities.parallel_reads, len(unknown) // _UNSAVED_MAX + 1)
         with contextlib.closing(Prefetcher(self._repository.files, threads)) as fetcher:
             ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)
@@ -298,8 +298,8 @@ class _Probe:
         if suspects or higher_backups or history.timeline in retired:
             markers = [name for name in listed if names.parse_history(name) or names.parse_retired(name)]
             versions = (f"{name} {listed[name].version}" for name in markers)
-            self.found.others = frozenset([*versions, *map(str, suspects), *higher_backups])
-            self.found.activity = frozenset(newest[one] for one in suspects - retired if one in newest)
+            self.findings.others = frozenset([*versions, *map(str, suspects), *higher_backups])
+            self.findings.activity = frozenset(newest[one] for one in suspects - retired if one in newest)
 
 
 def _parse(name: str) -> tuple[Timeline, int] | None:

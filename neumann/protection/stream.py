@@ -39,7 +39,7 @@ _FINISH_ATTEMPTS = 3
 
 
 class Stream:
-    """See the module.
+    """The upload of one leader, and how far it has come.
 
     index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
     parts            the size of each part of the open segment, as a listing must show it

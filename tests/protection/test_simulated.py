@@ -48,7 +48,7 @@ def test_a_fault_alone(fault):
     [
         ("blackout", leadership, "LAG_S_MAX", 1e9),
         ("emptied", leadership.Leadership, "_corruption", lambda self, view: ""),
-        ("staging", monitor.Watch, "conflict", None),
+        ("staging", monitor.Monitor, "conflict", None),
     ],
     ids=["lag is ignored", "a gap is ignored", "another timeline is ignored"],
 )

@@ -192,8 +192,8 @@ BUGS = (
     Bug(
         "a lost last segment is not noticed",
         WATCH,
-        "if end < archived or max(found.segments, default=0) > end else 0",
-        "if max(found.segments, default=0) > end else 0",
+        "if end < archived or max(findings.segments, default=0) > end else 0",
+        "if max(findings.segments, default=0) > end else 0",
         SIMULATED + "test_a_lost_last_segment_is_uploaded_again",
     ),
     Bug(
@@ -234,8 +234,8 @@ BUGS = (
     Bug(
         "a part that has grown counts as lost, and a truncated one does not",
         WATCH,
-        "there[name] < size",
-        "there[name] > size",
+        "listed[name] < size",
+        "listed[name] > size",
         "protection/test_parts.py::test_a_part_that_grows_during_a_probe_is_kept",
     ),
     Bug(
