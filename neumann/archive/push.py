@@ -94,7 +94,11 @@ def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
 
 def _archive(file: _File, target: Backend, create: bool) -> PushResult:
     if create and file.history is None:
-        raise BadInput(f"{file.name} cannot start an archive", remedy="--create goes with a .history file")
+        raise BadInput(
+            f"{file.name} cannot start an archive",
+            remedy="--create goes with a .history file",
+            detail={"option": "--create"},
+        )
     try:
         if file.history is not None or not _has_history(target, file):
             _check_archive(target, file, create)
@@ -107,7 +111,9 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
 def _read(disk: Files, path: str) -> _File:
     name = posixpath.basename(path)
     if not (names.parse_segment(name) or names.parse_history(name) or names.is_tail_name(name)):
-        raise BadInput(f"{path}: {name!r} is not the name of a segment or a history file")
+        raise BadInput(
+            f"{path}: {name!r} is not the name of a segment or a history file", detail={"reason": "name"}
+        )
     try:
         data = read_file(disk, path)
     except FileNotFoundError as error:
@@ -153,7 +159,7 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     if read.end is End.BROKEN:
         raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
     if (read.header.timeline, read.header.first_index) != segment:
-        raise Corrupt(f"{path}: is a segment of another name")
+        raise Corrupt(f"{path}: is a segment of another name", detail={"reason": "name"})
     return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
 
 

@@ -28,7 +28,11 @@ def directory(files: Files, name: str, what: str) -> str:
         raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")
     stat = files.stat(path)
     if not stat.is_directory:
-        raise BadInput(f"{what} {path} is a {stat.kind}", remedy="name the directory that contains it")
+        raise BadInput(
+            f"{what} {path} is a {stat.kind}",
+            remedy="name the directory that contains it",
+            detail={"kind": stat.kind},
+        )
     return path
 
 

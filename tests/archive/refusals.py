@@ -6,9 +6,9 @@ import pytest
 
 
 @contextlib.contextmanager
-def raises_with(kind, *fields, **values):
+def raises_with(error_class, *fields, **values):
     """`pytest.raises` for an error whose detail has these fields, and these values."""
-    with pytest.raises(kind) as raised:
+    with pytest.raises(error_class) as raised:
         yield raised
     detail = raised.value.detail
     assert set(fields) <= detail.keys() and values.items() <= detail.items(), (raised.value, detail)

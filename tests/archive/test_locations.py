@@ -111,7 +111,7 @@ def test_a_missing_file_is_not_found_and_nothing_else(ground: Ground) -> None:
         with pytest.raises(NotFound):
             directory(ground.places, f"{ground.root}/{name}", "--wal-dir")
     assert ground.places.exists(f"{ground.root}/wal/file") and ground.places.exists(f"{ground.root}/wal")
-    with pytest.raises(BadInput, match="is a file"):
+    with raises_with(BadInput, kind="file"):
         directory(ground.places, f"{ground.root}/wal/file", "--wal-dir")
 
 
@@ -243,7 +243,7 @@ def test_two_at_once_do_no_harm(ground: Ground, tmp_path: Path) -> None:
 
 def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
     if ground.kind == "store":
-        with pytest.raises(NotFound, match="s3://no-such-bucket does not exist"):
+        with pytest.raises(NotFound, match="s3://no-such-bucket"):
             ground.places.backend("s3://no-such-bucket/wal").probe()
     else:
         with pytest.raises(NotFound, match="does not exist"):

@@ -110,7 +110,7 @@ def test_a_segment_is_not_archived_where_its_history_is_not(node: Node[SimDisk])
         push_to(node.disk, node.segments[0])
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
     assert contents(node.disk) == {}
-    with pytest.raises(NotFound, match="does not exist"):
+    with pytest.raises(NotFound, match="/archive/wal"):
         push_to(node.disk, node.history_path, "/archive/wal")
     assert not node.disk.exists("/archive/wal")
 
@@ -145,7 +145,7 @@ def test_a_later_timeline_begins_an_archive_only_when_a_person_says_so(node: Nod
     node.disk.make_dirs("/old")
     push_to(node.disk, node.history_path, "/old")
     assert push_to(node.disk, path, "/old").did == "copied"
-    with pytest.raises(BadInput, match="cannot start an archive"):
+    with raises_with(BadInput, option="--create"):
         push_to(node.disk, node.segments[0], create=True)
 
 
@@ -207,13 +207,13 @@ def test_an_open_segment_is_not_archived(node: Node[SimDisk]) -> None:
 
 
 def test_files_that_do_not_belong_in_an_archive(node: Node[SimDisk]) -> None:
-    with pytest.raises(BadInput, match="not the name of a segment"):
+    with raises_with(BadInput, reason="name"):
         push_to(node.disk, "/node/n1/raft/vote")
     with pytest.raises(NotFound):
         push_to(node.disk, node.segments[0].replace("0001.wal", "0999.wal"))
     renamed = node.segments[0].replace("0001.wal", "0999.wal")
     write_new(node.disk, renamed, read_file(node.disk, node.segments[0]))
-    with pytest.raises(Corrupt, match="another name"):
+    with raises_with(Corrupt, reason="name"):
         push_to(node.disk, renamed)
 
 

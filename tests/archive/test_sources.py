@@ -12,6 +12,7 @@ from neumann.backends.location import normalize
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.restore.path import survey
+from tests.archive.refusals import raises_with
 
 DISK = RealDisk()
 
@@ -44,7 +45,7 @@ def test_options_that_name_no_source(tmp_path: Path) -> None:
         source(DISK, repo=str(tmp_path))
     with pytest.raises(NotFound):
         source(DISK, wal_dir=f"{tmp_path}/nothing")
-    with pytest.raises(BadInput, match="is a file"):
+    with raises_with(BadInput, kind="file"):
         source(DISK, wal_dir=f"{tmp_path}/file")
 
 
