@@ -75,7 +75,7 @@ LESSONS = {
     10: Lesson(
         "cloudnative_pg#6470",
         "A restored cluster was not allowed to go on in the same place.",
-        (PUSH + "test_cloudnative_pg_6470_a_restored_cluster_goes_on_in_the_same_place",),
+        (PUSH + "test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location",),
     ),
     11: Lesson(
         "wal_g#1126",
@@ -83,7 +83,7 @@ LESSONS = {
         (
             RESTORE + "test_wal_g_1126_an_error_in_reading_is_not_the_archives_end",
             PUSH + "test_wal_g_1126_an_error_is_not_the_same_as_nothing_there",
-            "archive/test_locations.py::test_a_store_that_does_not_answer_has_failed_and_is_not_empty",
+            "archive/test_locations.py::test_a_store_that_does_not_respond_has_failed_and_is_not_empty",
         ),
     ),
     12: Lesson(
@@ -201,7 +201,7 @@ LESSONS = {
     32: Lesson(
         "litestream#224, #422, #1300",
         "Two writers of one path.",
-        (PUSH + "test_litestream_224_422_two_writers_of_one_place",),
+        (PUSH + "test_litestream_224_422_two_writers_of_one_location",),
     ),
     33: Lesson(
         "litestream#0_5_0",
@@ -229,7 +229,7 @@ LESSONS = {
     37: Lesson(
         "tidb#58691",
         "A full store stopped the log backup, also when there was room again.",
-        (PUSH + "test_tidb_58691_a_full_archive_goes_on_when_there_is_room",),
+        (PUSH + "test_tidb_58691_a_full_archive_resumes_when_there_is_space",),
     ),
     38: Lesson(
         "pgbackrest#2668, #1032",

@@ -43,7 +43,7 @@ def is_intact(world: World) -> bool:
 # --- wal-push ------------------------------------------------------------------------------------
 
 
-async def test_a_whole_log_by_wal_push(real: World) -> None:
+async def test_a_complete_log_by_wal_push(real: World) -> None:
     real.settings = wal_push(real)
     real.log.add(3)
     async with real.leading():
@@ -223,8 +223,8 @@ async def test_only_wal_verify_finds_what_cp_lost_in_a_power_failure_of_the_arch
         real.archiver.wake()
         await real.until(lambda: real.log.state.through == real.log.segments[-1].last_index)
         assert path.stat().st_size == 0
-    wrong = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
-    assert any(path.name in str(error) for error in wrong)
+    problems = check_log(Catalog(RealDisk(), str(real.archive)), bodies=True).problems
+    assert any(path.name in str(error) for error in problems)
 
 
 async def test_wal_push_continues_an_archive_that_cp_began(real: World) -> None:

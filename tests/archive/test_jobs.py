@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
 
 
 @pytest.fixture(params=["host", pytest.param("bucket", marks=pytest.mark.slow)])
-def place(
+def location(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Path, str]:
     """A copy of the archive on this disk, and its name on the remote place. `upload` copies it there."""
@@ -46,8 +46,8 @@ def place(
     return copy, name
 
 
-def upload(place: tuple[Path, str]) -> None:
-    copy, name = place
+def upload(location: tuple[Path, str]) -> None:
+    copy, name = location
     if name.startswith("s3://"):
         subprocess.run(
             [*remotes.aws_command(), "s3", "cp", "--quiet", "--recursive", str(copy), name], check=True
@@ -67,33 +67,33 @@ def run(source: str, target: Path, jobs: int, index: int) -> None:
         env.backends.close()
 
 
-def test_many_jobs_reach_what_one_does(place: tuple[Path, str], cluster: Cluster, tmp_path: Path) -> None:
-    upload(place)
+def test_many_jobs_reach_what_one_does(location: tuple[Path, str], cluster: Cluster, tmp_path: Path) -> None:
+    upload(location)
     for index in (cluster.frames[-1].last, cluster.frames[len(cluster.frames) // 2].last):
         for jobs in (1, 5):
             target = tmp_path / f"{index}-{jobs}"
-            run(place[1], target, jobs, index)
+            run(location[1], target, jobs, index)
             assert rows_in(RealDisk(), str(target)) == cluster.rows_at(index)
 
 
-def test_a_missing_and_a_damaged_file_are_told_apart(
-    place: tuple[Path, str], cluster: Cluster, tmp_path: Path
+def test_a_missing_and_a_corrupt_file_are_distinguished(
+    location: tuple[Path, str], cluster: Cluster, tmp_path: Path
 ) -> None:
-    segments = sorted(place[0].glob("*.wal"))
+    segments = sorted(location[0].glob("*.wal"))
     content = bytearray(segments[10].read_bytes())
     content[len(content) // 2] ^= 1
     segments[10].write_bytes(content)
-    upload(place)
+    upload(location)
     index = cluster.frames[-1].last
     with pytest.raises(Corrupt, match=segments[10].name):
-        run(place[1], tmp_path / "damaged", 5, index)
+        run(location[1], tmp_path / "damaged", 5, index)
     segments[10].unlink()
-    if place[1].startswith("s3://"):
+    if location[1].startswith("s3://"):
         subprocess.run(
-            [*remotes.aws_command(), "s3", "rm", "--quiet", f"{place[1]}/{segments[10].name}"], check=True
+            [*remotes.aws_command(), "s3", "rm", "--quiet", f"{location[1]}/{segments[10].name}"], check=True
         )
     with pytest.raises(ArchiveGap):
-        run(place[1], tmp_path / "gap", 5, index)
+        run(location[1], tmp_path / "gap", 5, index)
     assert not (tmp_path / "damaged").exists() and not (tmp_path / "gap").exists()
 
 

@@ -103,7 +103,7 @@ def test_barman_897_duplicates_from_a_replicated_database(node: Node[SimDisk]) -
     assert contents(node.disk) == expected(node)
 
 
-def test_cloudnative_pg_6470_a_restored_cluster_goes_on_in_the_same_place(node: Node[SimDisk]) -> None:
+def test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location(node: Node[SimDisk]) -> None:
     """`Expected empty archive`: users had to choose a new path for each restore."""
     for path in node.segments:
         push_to(node.disk, path)
@@ -175,7 +175,7 @@ async def test_litestream_753_847_the_archive_is_contiguous_when_it_is_written(w
     assert world.log.segments[-1].name not in world.archived()
 
 
-def test_litestream_224_422_two_writers_of_one_place(node: Node[SimDisk]) -> None:
+def test_litestream_224_422_two_writers_of_one_location(node: Node[SimDisk]) -> None:
     """The second one is refused, even if the first has not archived a segment yet."""
     other = make_node(node.disk, "/other", seed=2)
     node.disk.make_dirs("/second")
@@ -203,7 +203,7 @@ async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> Non
         assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
 
 
-def test_tidb_58691_a_full_archive_goes_on_when_there_is_room(node: Node[SimDisk]) -> None:
+def test_tidb_58691_a_full_archive_resumes_when_there_is_space(node: Node[SimDisk]) -> None:
     room = node.disk.capacity_bytes
     node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100
     for _ in range(3):

@@ -253,7 +253,7 @@ def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
 # --- what fails ----------------------------------------------------------------------------------
 
 
-def test_a_host_that_does_not_answer_has_failed_and_is_not_empty(
+def test_a_host_that_does_not_respond_has_failed_and_is_not_empty(
     host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
@@ -353,8 +353,8 @@ def test_an_old_sync(
     places = Backends(DISK)
     assert push(DISK, node.history_path, places.backend(there)).did == "copied"
     assert set(calls.read_text().splitlines()) == {"sync "}
-    said = ["backup can't say when a file is on its disk: a power loss there may lose the newest files"]
-    assert [record.getMessage() for record in caplog.records] == (said if system == "Darwin" else [])
+    warnings = ["backup can't say when a file is on its disk: a power loss there may lose the newest files"]
+    assert [record.getMessage() for record in caplog.records] == (warnings if system == "Darwin" else [])
     places.close()
 
 
@@ -382,7 +382,7 @@ def test_the_shared_connection_of_the_user_is_left_alone(
     places.close()
 
 
-def test_a_store_that_does_not_answer_has_failed_and_is_not_empty(
+def test_a_store_that_does_not_respond_has_failed_and_is_not_empty(
     bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wal-g#1126 again: a place that can't be reached is not the end of an archive."""
@@ -489,6 +489,6 @@ def test_a_full_host_keeps_nothing_of_the_file(
 
 def test_the_extra_that_is_missing_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "botocore", None)
-    with pytest.raises(NeumannError) as told:
+    with pytest.raises(NeumannError) as raised:
         Backends(DISK).list("s3://bucket/wal")
-    assert str(told.value) == "botocore is not installed; pip install 'neumann[s3]'"
+    assert str(raised.value) == "botocore is not installed; pip install 'neumann[s3]'"

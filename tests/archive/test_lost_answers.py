@@ -1,4 +1,4 @@
-"""An object store behind a connection that breaks: the answer to a put is lost, or the put is cut off."""
+"""An object store behind a connection that breaks: the response to a put is lost, or the put is cut off."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.support.pushing import Node, make_node
 DISK = RealDisk()
 
 
-class Line:
+class Proxy:
     """A port in front of a store. It breaks the connection for the next `puts_cut` puts: after the store has
-    answered, so that nobody gets the answer, or with `early` before the whole body is sent."""
+    answered, so that nobody gets the response, or with `early` before the whole body is sent."""
 
     def __init__(self, port: int) -> None:
         self.puts_cut = 0
@@ -54,11 +54,11 @@ class Line:
                 store.sendall(head + body[: len(body) // 2])
                 return
             store.sendall(head.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n", 1) + body)
-            answer = b""
+            response = b""
             while chunk := store.recv(65536):
-                answer += chunk
+                response += chunk
             if not is_cut:
-                client.sendall(answer)
+                client.sendall(response)
 
     def _read(self, client: socket.socket) -> tuple[bytes, int, bytes]:
         data = b""
@@ -73,9 +73,9 @@ class Line:
 
 
 @pytest.fixture
-def line(bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Line]:
+def proxy(bucket: remotes.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
     """A connection to the store, which the environment's endpoint names instead of the store."""
-    made = Line(bucket.port)
+    made = Proxy(bucket.port)
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{made.port}")
@@ -89,28 +89,28 @@ def node(tmp_path: Path) -> Node[RealDisk]:
 
 
 @pytest.mark.parametrize("early", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_a_put_whose_line_breaks_is_made_again(line: Line, node: Node[RealDisk], early: bool) -> None:
+def test_a_put_whose_connection_breaks_is_retried(proxy: Proxy, node: Node[RealDisk], early: bool) -> None:
     """The store may have taken the put. The next one, which needs a free name, then finds the file itself."""
     root = f"s3://{remotes.BUCKET}/lost-{early}"
     places = Backends(DISK)
-    line.early = early
+    proxy.early = early
     for path in node.files:
-        line.puts_cut = 1
+        proxy.puts_cut = 1
         assert push(DISK, path, places.backend(root)).did in ("copied", "there")
-        assert line.puts_cut == 0
-    assert line.cuts == len(node.files)
+        assert proxy.puts_cut == 0
+    assert proxy.cuts == len(node.files)
     assert places.list(root) == sorted(Path(path).name for path in node.files)
     for path in node.files:
         found = places.open(f"{root}/{Path(path).name}")
         assert found.pread(found.size(), 0) == Path(path).read_bytes()
 
 
-def test_a_line_that_stays_broken_is_a_failure_and_the_same_push_again_ends_it(
-    line: Line, node: Node[RealDisk], monkeypatch: pytest.MonkeyPatch
+def test_a_connection_that_stays_broken_is_a_failure_and_the_same_push_again_ends_it(
+    proxy: Proxy, node: Node[RealDisk], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
     root = f"s3://{remotes.BUCKET}/broken"
-    line.puts_cut = 1
+    proxy.puts_cut = 1
     with pytest.raises(Unavailable, match="the object store failed"):
         push(DISK, node.history_path, Backends(DISK).backend(root))
     assert push(DISK, node.history_path, Backends(DISK).backend(root)).did == "there"

@@ -132,7 +132,7 @@ def test_the_remedy_names_a_history_file_that_is_there(node: Node[SimDisk]) -> N
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
 
 
-def test_a_later_timeline_begins_an_archive_only_when_a_person_says_so(node: Node[SimDisk]) -> None:
+def test_a_later_timeline_starts_an_archive_only_with_create(node: Node[SimDisk]) -> None:
     history = node.cluster.manifest.history
     record = history.records[0]
     child = history.child(
@@ -182,7 +182,7 @@ def test_an_archive_that_cp_began_is_continued(node: Node[SimDisk]) -> None:
 # --- what may be archived ------------------------------------------------------------------------
 
 
-def test_a_segment_that_is_not_whole_is_not_archived(node: Node[SimDisk]) -> None:
+def test_a_segment_that_is_not_intact_is_not_archived(node: Node[SimDisk]) -> None:
     push_to(node.disk, node.history_path)
     path = node.segments[0]
     good = read_file(node.disk, path)
@@ -262,7 +262,7 @@ def test_every_crash_point(before: str) -> None:
             assert read_file(disk, there) == data and len(disk.list(ARCHIVE)) == 2
 
 
-def test_a_full_destination_takes_it_when_there_is_room_again(node: Node[SimDisk]) -> None:
+def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDisk]) -> None:
     push_to(node.disk, node.history_path)
     before = contents(node.disk)
     room = node.disk.capacity_bytes

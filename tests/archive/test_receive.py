@@ -60,14 +60,14 @@ class Receiving:
             return await net.call(address, method, params, timeout_s)
 
         try:
-            await receive(ask, [self.address], self.target(), self.told)
+            await receive(ask, [self.address], self.target(), self.report)
         finally:
             await net.close()
 
     def target(self) -> Any:
         return DirectoryBackend(DISK, str(self.archive), b"12345678")
 
-    def told(self, lag: ReceiverLag) -> None:
+    def report(self, lag: ReceiverLag) -> None:
         self.through = lag.last_index
 
     @contextlib.asynccontextmanager
@@ -156,7 +156,7 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
         slow = SlowToClose(DISK, str(receiving.archive), b"87654321")
         closer, target = Closer(slow, io_thread), receiving.target()
         task = asyncio.create_task(
-            receive(net.call, [receiving.address], target, receiving.told, closer=closer)
+            receive(net.call, [receiving.address], target, receiving.report, closer=closer)
         )
         seal(node)
         await until(lambda: len(closer.waiting) == 1, "a segment is being closed")
@@ -271,10 +271,10 @@ async def test_to_another_host_and_to_a_store(
             for _ in range(2):
                 await write_rows(node, range(20))
                 target = places.backend(place)
-                await receive(net.call, [receiving.address], target, receiving.told, once=True)
+                await receive(net.call, [receiving.address], target, receiving.report, once=True)
                 assert receiving.through >= commit_of(node) - 1
                 seal(node)
-            await receive(net.call, [receiving.address], target, receiving.told, once=True)
+            await receive(net.call, [receiving.address], target, receiving.report, once=True)
             found = survey(places, source(places, wal_dir=place), bodies=True)
             assert not found.check.problems and found.check.ranges[0].last_index == receiving.through
             assert any(names.parse_segment(name) for name in target.list())

@@ -29,8 +29,8 @@ def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) ->
     """wal-list ended with a traceback if the archive had only a history file."""
     found = survey(DISK, source(DISK, wal_dir=str(tmp_path)), bodies=True)
     assert found.check == ([], [], 0) and found.recoverable == {}
-    wrong: list[NeumannError] = []
-    assert list(search(found.catalog, Query(), wrong)) == [] and wrong == []
+    problems: list[NeumannError] = []
+    assert list(search(found.catalog, Query(), problems)) == [] and problems == []
 
 
 def test_options_that_name_no_source(tmp_path: Path) -> None:
@@ -53,13 +53,13 @@ def test_options_that_name_no_source(tmp_path: Path) -> None:
     "name",
     ["ftp://host/wal", "s3://", "s3://a/wal", "S3://bucket/wal", "wal", "-x:wal", "s3:/backups/x", "s3:x"],
 )
-def test_a_name_that_is_no_place_is_refused_in_one_line(name: str) -> None:
+def test_an_invalid_location_is_refused_in_one_line(name: str) -> None:
     with pytest.raises(BadInput) as refused:
         source(DISK, wal_dir=name)
     assert "\n" not in str(refused.value) and name in str(refused.value)
 
 
-def test_a_place_has_one_form() -> None:
+def test_a_location_has_one_form() -> None:
     names = {
         "/a//b/": "/a/b",
         "backup:/a/b/": "backup:/a/b",

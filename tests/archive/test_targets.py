@@ -52,7 +52,7 @@ def test_times(text: str, time_ns: int) -> None:
 
 
 @given(st.integers(0, 4_000_000_000_000_000_000))
-def test_a_printed_time_names_its_moment(time_ns: int) -> None:
+def test_a_printed_time_parses_to_the_same_time(time_ns: int) -> None:
     assert parse_time(time_text(time_ns)) == time_ns
 
 
@@ -102,8 +102,8 @@ def test_exactly_one_target() -> None:
     assert parse_target(until="latest") == Target(TargetKind.LATEST, "latest")
     assert parse_target(until_index=7, exclusive=True).index == 7
     assert parse_target(until_name="x").name == "x"
-    for wrong in ({}, {"until": "latest", "until_index": 1}, {"until": "latest", "exclusive": True}):
+    for invalid in ({}, {"until": "latest", "until_index": 1}, {"until": "latest", "exclusive": True}):
         with pytest.raises(BadInput):
-            parse_target(**wrong)  # type: ignore[arg-type]
+            parse_target(**invalid)  # type: ignore[arg-type]
     with pytest.raises(BadInput):
         parse_target(until_index=-1)

@@ -1,4 +1,4 @@
-"""Several lines of history in one archive: which one a target means, and what is refused."""
+"""Several timelines in one archive: which one a target means, and what is refused."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
     found = survey(DISK, Source(production.archive, ""), bodies=True)
     assert found.unreachable == [] and found.latest == second.manifest.history
-    assert [str(line.timeline) for line in found.lines] == [own(production), own(first), own(second)]
+    assert [str(one.timeline) for one in found.lines] == [own(production), own(first), own(second)]
     assert set(found.recoverable) == {own(production), own(first), own(second)}
     for cluster in (production, first, second):
         assert (
@@ -73,7 +73,7 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
         )
 
 
-def test_a_moment_that_an_earlier_restore_has_undone(production: Cluster, tmp_path: Path) -> None:
+def test_a_time_that_an_earlier_restore_has_undone(production: Cluster, tmp_path: Path) -> None:
     """Restored to 10:30 at 11:40, and 11:00 would have been right. The cluster had those rows at 11:00."""
     asked = production.frames[4]
     child = restored(production, 2)
@@ -103,7 +103,9 @@ def test_an_index_or_a_name_that_a_restore_has_left_is_taken_only_from_a_named_t
         )
 
 
-def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster, tmp_path: Path) -> None:
+def test_a_trial_that_archived_into_the_repository_of_the_cluster(
+    production: Cluster, tmp_path: Path
+) -> None:
     """Bug: somebody restored a copy beside the cluster and started it for a look. `latest` followed the copy,
     and left out all that the cluster wrote since, with exit code 0 (pgbackrest#1616)."""
     trial = restored(production, 2, f"{tmp_path}/trial")
@@ -117,9 +119,9 @@ def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster
     for target in (LATEST, by_time(last.time_ns), parse_target(until_name="nightly")):
         with pytest.raises(WrongHistory, match="may mean either of 2 timelines") as refused:
             plan(production, target)
-        for line, made, rows in ((production, "22:13:20", 2), (trial, "23:13:20", 1)):
-            told = f"{own(line)}, created 2023-11-14T{made}.000000000Z, {rows} rows since"
-            assert told in refused.value.message
+        for cluster, made, rows in ((production, "22:13:20", 2), (trial, "23:13:20", 1)):
+            summary = f"{own(cluster)}, created 2023-11-14T{made}.000000000Z, {rows} rows since"
+            assert summary in refused.value.message
         choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
     found = survey(DISK, Source(production.archive, ""))
@@ -131,7 +133,7 @@ def test_a_trial_that_archived_into_the_place_of_the_cluster(production: Cluster
     assert plan(production, LATEST).path.origin[0] == trial.manifest.history.timeline, "it gave way"
 
 
-def test_a_running_cluster_always_means_its_own_line(production: Cluster, tmp_path: Path) -> None:
+def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tmp_path: Path) -> None:
     """A copy archived into its place. What the cluster means needs no --timeline, and the plan says what to
     type when the cluster is stopped."""
     restored(production, 2, f"{tmp_path}/trial")
@@ -148,7 +150,7 @@ def test_a_running_cluster_always_means_its_own_line(production: Cluster, tmp_pa
     assert found.latest == production.manifest.history and found.unreachable == []
 
 
-def test_the_highest_line_that_ended_is_not_the_latest(production: Cluster, tmp_path: Path) -> None:
+def test_the_highest_timeline_that_ended_is_not_the_latest(production: Cluster, tmp_path: Path) -> None:
     """A copy gave way to the cluster that had run on. A time while both were there is not clear."""
     trial = restored(production, 2, f"{tmp_path}/trial")
     both = production.wall_ns = trial.now_ns + HOUR
@@ -170,7 +172,7 @@ def test_the_highest_line_that_ended_is_not_the_latest(production: Cluster, tmp_
         plan(production, LATEST)
 
 
-def test_the_birth_of_a_later_line_proves_nothing_about_the_end_of_an_earlier_one(
+def test_the_creation_of_a_later_timeline_proves_nothing_about_the_end_of_an_earlier_one(
     production: Cluster, tmp_path: Path
 ) -> None:
     """The archive ended at 11:38, writes went on until 11:39:30, and the restore was at 11:40. Bug: a restore
@@ -199,8 +201,8 @@ def test_a_second_restore_on_a_host_whose_clock_is_an_hour_behind(
         plan(production, by_time(second.archived_end.time_ns))
 
 
-def test_the_beginning_of_the_line_is_missing(production: Cluster, tmp_path: Path) -> None:
-    """No older line stands in for it."""
+def test_the_start_of_the_timeline_is_missing(production: Cluster, tmp_path: Path) -> None:
+    """No older timeline stands in for it."""
     child = restored(production, 4)
     moment = child.archived_end.time_ns
     child.put("more", 1)
@@ -211,7 +213,7 @@ def test_the_beginning_of_the_line_is_missing(production: Cluster, tmp_path: Pat
             plan(production, target)
 
 
-def test_a_restore_gives_its_line_a_number_above_all_that_it_can_see(
+def test_a_restore_gives_its_timeline_a_number_above_all_that_it_can_see(
     production: Cluster, tmp_path: Path
 ) -> None:
     """Bug: two restores of one timeline got the same number, and the same indexes for other rows."""
