@@ -1,4 +1,4 @@
-"""PURE: what a node does about the log that it finds at start. One table, with a test for each row.
+"""PURE: what a node does about the log that it finds at start. One table, with a test for each rule.
 
 The sync mark records how far the log is known to be durable. A bad frame at or below the mark is corruption,
 even if a file only ends early. A bad frame above it is a torn batch, even if valid frames follow (R8).
@@ -30,7 +30,7 @@ class Verdict(Enum):
     REFUSED = "refused"
 
 
-class Facts(NamedTuple):
+class LogState(NamedTuple):
     """How the log was found.
 
     base_index, end_index   the point before the first good frame, and the end of the last one
@@ -58,73 +58,73 @@ class Facts(NamedTuple):
     files_after: bool
 
 
-class Row(NamedTuple):
-    """One rule; the first row that holds decides. `why` completes "the log of this node ..."."""
+class Rule(NamedTuple):
+    """One rule; the first rule that holds decides. `why` completes "the log of this node ..."."""
 
     name: str
-    holds: Callable[[Facts], bool]
+    holds: Callable[[LogState], bool]
     verdict: Verdict
     why: str
 
 
 ENDS_BELOW_MANIFEST = "ends below the manifest"
-"""The name of the row for a log that may still fit an older manifest (replica/opening.py)."""
+"""The name of the rule for a log that may still fit an older manifest (replica/opening.py)."""
 
-ROWS = (
-    Row(
+RULES = (
+    Rule(
         "head missing",
-        lambda facts: facts.base_index > facts.manifest_index,
+        lambda state: state.base_index > state.manifest_index,
         Verdict.REFUSED,
         "starts after the store's newest manifest: entries between them are missing",
     ),
-    Row(
+    Rule(
         ENDS_BELOW_MANIFEST,
-        lambda facts: facts.end_index < facts.manifest_index,
+        lambda state: state.end_index < state.manifest_index,
         Verdict.REFUSED,
         "is corrupt or ends where the store's newest manifest stands, and can't be resumed after it",
     ),
-    Row(
+    Rule(
         "manifest not found",
-        lambda facts: not facts.manifest_found,
+        lambda state: not state.manifest_found,
         Verdict.REFUSED,
         "has another frame, or none, where the store's manifest names one: they are not of one node",
     ),
-    Row(
+    Rule(
         "corrupt below the mark",
-        lambda facts: facts.end_index < facts.mark_index and facts.tail_known,
+        lambda state: state.end_index < state.mark_index and state.tail_known,
         Verdict.CORRUPT,
         "is corrupt where it was once durable",
     ),
-    Row(
+    Rule(
         "ends below the mark",
-        lambda facts: facts.end_index < facts.mark_index,
+        lambda state: state.end_index < state.mark_index,
         Verdict.LOST,
         "ends before what was once durable, and what followed it is not known",
     ),
-    Row(
+    Rule(
         "mark's segment missing",
-        lambda facts: facts.mark_segment_lost and not facts.tail_known,
+        lambda state: state.mark_segment_lost and not state.tail_known,
         Verdict.LOST,
         "has lost the segment that the sync mark names, and what was in it is not known",
     ),
-    Row(
+    Rule(
         "mark not found",
-        lambda facts: (
-            facts.base_index <= facts.mark_index and not facts.mark_found and not facts.mark_segment_lost
+        lambda state: (
+            state.base_index <= state.mark_index and not state.mark_found and not state.mark_segment_lost
         ),
         Verdict.REFUSED,
         "has another frame, or none, where the sync mark names one: they are not of one disk",
     ),
-    Row(
+    Rule(
         "torn batch",
-        lambda facts: facts.bytes_after or facts.files_after,
+        lambda state: state.bytes_after or state.files_after,
         Verdict.TORN,
         "has a torn batch above the sync mark",
     ),
-    Row("intact", lambda _: True, Verdict.INTACT, "is intact"),
+    Rule("intact", lambda _: True, Verdict.INTACT, "is intact"),
 )
 
 
-def classify(facts: Facts) -> Row:
-    """The first row that holds."""
-    return next(row for row in ROWS if row.holds(facts))
+def classify(state: LogState) -> Rule:
+    """The first rule that holds."""
+    return next(rule for rule in RULES if rule.holds(state))

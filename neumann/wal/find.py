@@ -57,19 +57,19 @@ class Expected(NamedTuple):
     durable_index: int = 0
 
 
-class Place(NamedTuple):
+class SegmentPath(NamedTuple):
     """One segment file of this log."""
 
     first_index: int
     path: str
 
 
-class Found:
+class SegmentChain:
     """The chain of segments that was followed, and what is before and after it.
 
     segments, headers, configurations   the chain, its frames' headers, and its configuration frames
     why, where                          what follows its end, and in which file
-    damaged                             the header of a corrupt frame there, if the header is good
+    corrupt                             the header of a corrupt frame there, if the header is good
     torn                                the bytes after the end in its file
     files_after                         segments that do not continue the chain
     empty                               files that a crash left without a byte
@@ -100,26 +100,26 @@ class Found:
 class Finder:
     """Reads the directory of one log (see the module)."""
 
-    def __init__(self, files: LogFiles, own: list[Place], expected: Expected) -> None:
+    def __init__(self, files: LogFiles, own: list[SegmentPath], expected: Expected) -> None:
         self._files = files
         self._own = own
         self._mark, self._manifest_point, _ = expected
 
-    def find(self) -> Found:
+    def find(self) -> SegmentChain:
         """Follow the chain, and leave out corruption at or below the manifest. WrongHistory: a segment
         belongs to another cluster or timeline."""
         own, wanted = self._own, self._manifest_point.index
         first = self._follow(0)
-        found, begin = first, 0
-        while not found.segments or found.end.index < wanted:
-            following = begin + max(1, len(found.segments))
+        chain, begin = first, 0
+        while not chain.segments or chain.end.index < wanted:
+            following = begin + max(1, len(chain.segments))
             if following < len(own) and own[following].first_index <= wanted + 1:
                 begin = following
-                found = self._follow(begin)
+                chain = self._follow(begin)
             else:
                 return self._resume() or first
-        found.before = [path for _, path in own[:begin]]
-        return found
+        chain.before = [path for _, path in own[:begin]]
+        return chain
 
     def tail(self) -> LogPoint | None:
         """The end of the frames from the mark's position on; None if they are not surely there."""
@@ -127,7 +127,7 @@ class Finder:
         point = LogPoint(mark.index, mark.term, mark.chain)
         if mark.clean:
             return point
-        number = next((n for n, place in enumerate(self._own) if place[0] == mark.segment_first), None)
+        number = next((n for n, entry in enumerate(self._own) if entry[0] == mark.segment_first), None)
         if number is None:
             return None
         data = self._read(self._own[number].path)
@@ -136,11 +136,11 @@ class Finder:
         head = self._head(number, data, point, mark.offset)
         return self._follow(number, head).end if head is not None else point
 
-    def _resume(self) -> Found | None:
+    def _resume(self) -> SegmentChain | None:
         """Resume the chain at the manifest's point, in the middle of the file that holds it. None if the
         point isn't there, or if nothing shows whether the file continues after it."""
         point = self._manifest_point
-        number = sum(place.first_index <= point.index for place in self._own) - 1
+        number = sum(entry.first_index <= point.index for entry in self._own) - 1
         if number < 0:
             return None
         data = self._read(self._own[number].path)
@@ -154,55 +154,55 @@ class Finder:
         head = self._head(number, data, point, offset) if offset is not None else None
         if head is None:
             return None
-        found = self._follow(number, head)
-        found.before = [path for _, path in self._own[:number]]
-        return found
+        chain = self._follow(number, head)
+        chain.before = [path for _, path in self._own[:number]]
+        return chain
 
     def _head(self, number: int, data: bytes, point: LogPoint, offset: int) -> Segment | None:
         """That file from `point` on, which is durable and ends at `offset`; closed if a seal ends there. None
         if the file ends there, as a sealed one does, and nothing shows whether it was sealed."""
         first_index, path = self._own[number]
         head, sealed = Segment(path, point, first_index, offset), _is_seal(data, point)
-        if sealed is None and any(place.first_index == point.index + 1 for place in self._own[number + 1 :]):
+        if sealed is None and any(entry.first_index == point.index + 1 for entry in self._own[number + 1 :]):
             sealed = True
         if sealed is None and len(data) == offset:
             return None
         head.closed = sealed is True
         return head
 
-    def _follow(self, begin: int, head: Segment | None = None) -> Found:
+    def _follow(self, begin: int, head: Segment | None = None) -> SegmentChain:
         """The chain from segment number `begin` on; with `head`, from there and not from that file's
         header."""
-        found, own = Found(), self._own
+        chain, own = SegmentChain(), self._own
         for number in range(begin, len(own)):
             first_index, path = own[number]
             data = self._read(path)
             if isinstance(data, Corrupt):
-                found.why, found.where = data.message, path
-                found.files_after = [place.path for place in own[number:]]
+                chain.why, chain.where = data.message, path
+                chain.files_after = [entry.path for entry in own[number:]]
                 break
             if number == len(own) - 1 and not used_bytes(data):
-                found.empty.append(path)
+                chain.empty.append(path)
                 break
             segment, head = head, None
             if segment is None:
-                expected = found.end if found.segments else None
-                previous = self._header(found, first_index, path, data, expected)
+                expected = chain.end if chain.segments else None
+                previous = self._header(chain, first_index, path, data, expected)
                 if previous is None:
-                    found.files_after = [place.path for place in own[number:]]
+                    chain.files_after = [entry.path for entry in own[number:]]
                     break
                 segment = Segment(path, previous)
-            self._take(found, segment, data)
-            if not segment.closed or found.torn:
-                found.files_after = [place.path for place in own[number + 1 :] if self._is_used(place)]
-                found.empty = [place.path for place in own[number + 1 :] if not self._is_used(place)]
+            self._take(chain, segment, data)
+            if not segment.closed or chain.torn:
+                chain.files_after = [entry.path for entry in own[number + 1 :] if self._is_used(entry)]
+                chain.empty = [entry.path for entry in own[number + 1 :] if not self._is_used(entry)]
                 break
-        return found
+        return chain
 
-    def _is_used(self, place: Place) -> bool:
-        if place != self._own[-1]:
+    def _is_used(self, entry: SegmentPath) -> bool:
+        if entry != self._own[-1]:
             return True
-        data = self._read(place.path)
+        data = self._read(entry.path)
         return isinstance(data, Corrupt) or used_bytes(data) > 0
 
     def _read(self, path: str) -> bytes | Corrupt:
@@ -214,10 +214,10 @@ class Finder:
             return error
 
     def _header(
-        self, found: Found, first_index: int, path: str, data: bytes, expected: LogPoint | None
+        self, chain: SegmentChain, first_index: int, path: str, data: bytes, expected: LogPoint | None
     ) -> LogPoint | None:
         """The point that a segment continues: from its header or, if that is lost, from what else is known.
-        None, with the reason in `found`, if the file does not continue the chain."""
+        None, with the reason in `chain`, if the file does not continue the chain."""
         try:
             header = segment_format.decode_header(data, path)
         except Corrupt as error:
@@ -228,9 +228,9 @@ class Finder:
             if known and first_index <= self._mark.segment_first and len(data) >= SEGMENT_HEADER_BYTES:
                 assert expected is not None
                 made = SegmentHeader(*self._files[2:], first_index, *expected[1:])
-                found.lost_headers.append((path, segment_format.encode_header(made)))
+                chain.lost_headers.append((path, segment_format.encode_header(made)))
                 return expected
-            found.why, found.where = error.message, path
+            chain.why, chain.where = error.message, path
             return None
         _, _, cluster_id, timeline = self._files
         if (header.cluster_id, header.timeline) != (cluster_id, timeline):
@@ -241,29 +241,29 @@ class Finder:
             )
         continues = expected is None or header.previous == expected
         if header.first_index != first_index or not continues:
-            found.where = found.where or path
+            chain.where = chain.where or path
             return None
         return header.previous
 
-    def _take(self, found: Found, segment: Segment, data: bytes) -> None:
-        time_ns = found.headers[-1].time_ns if found.headers else 0
+    def _take(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
+        time_ns = chain.headers[-1].time_ns if chain.headers else 0
         result = scan(data, segment, time_ns, self._manifest_point.index)
-        found.segments.append(segment)
-        found.headers.extend(result.headers)
-        found.configurations.extend(_configurations(result, data))
-        found.why, found.where, found.corrupt = result.why, segment.path, result.corrupt
+        chain.segments.append(segment)
+        chain.headers.extend(result.headers)
+        chain.configurations.extend(_configurations(result, data))
+        chain.why, chain.where, chain.corrupt = result.why, segment.path, result.corrupt
         end = segment.end_bytes
-        found.torn = data[end : end + result.bytes_after]
+        chain.torn = data[end : end + result.bytes_after]
 
 
-def list_segments(files: LogFiles) -> tuple[list[Place], list[str]]:
+def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
     """(the segments of this timeline, oldest first; the paths of other segments)."""
     own, strays = [], []
     for name in files.disk.list(files.directory):
         parsed = names.parse_segment(name)
         path = posixpath.join(files.directory, name)
         if parsed is not None and parsed[0] == files.timeline:
-            own.append(Place(parsed[1], path))
+            own.append(SegmentPath(parsed[1], path))
         elif parsed is not None:
             strays.append(path)
     return own, strays

@@ -22,16 +22,16 @@ _NO_BODIES = (1 << 64) - 1
 def read_front(files: LogFiles, first: Segment) -> list[Segment]:
     """The segments that lead to `first`, the oldest in the log, in order. If the log knows only a part of
     `first`, the whole of it comes last. Empty if no segment leads there."""
-    places, _ = list_segments(files)
+    listed, _ = list_segments(files)
     front: list[Segment] = []
     known = first
-    for place in reversed([p for p in places if p.first_index <= first.first_index]):
-        is_first = place.first_index == first.first_index
+    for entry in reversed([p for p in listed if p.first_index <= first.first_index]):
+        is_first = entry.first_index == first.first_index
         if is_first and (first.is_intact or not first.closed):
             if first.is_intact:
                 continue
             break
-        segment = _read(files.disk, place.path)
+        segment = _read(files.disk, entry.path)
         wanted = first.point(len(first.lasts)) if is_first else known.previous
         if segment is None or not segment.closed or segment.point(len(segment.lasts)) != wanted:
             break
@@ -43,8 +43,8 @@ def read_front(files: LogFiles, first: Segment) -> list[Segment]:
 def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | None:
     """The end of the segment that begins at `first_index`, before the oldest in the log. If the log does not
     know it, the header of the next segment does. None if that can't be read."""
-    places, _ = list_segments(files)
-    following = next((place for place in places if place.first_index > first_index), None)
+    listed, _ = list_segments(files)
+    following = next((entry for entry in listed if entry.first_index > first_index), None)
     if following is None or (following.first_index == first.first_index and first.is_intact):
         return first.previous if first.is_intact else None
     try:

@@ -28,11 +28,21 @@ from neumann.wal.find import Expected, LogFiles
 from neumann.wal.recover import Loss, Recovery, recover, refuse
 from neumann.wal.segment import Segment, SegmentInfo, is_seal
 from neumann.wal.tail import TAIL_CACHE_BYTES, TailCache
-from neumann.wal.writer import Append, Create, Drop, Operation, Seal, Synced, Truncate, WriteBatch, Writer
+from neumann.wal.writer import (
+    Append,
+    Create,
+    Drop,
+    Operation,
+    SealSegment,
+    Synced,
+    Truncate,
+    WriteBatch,
+    Writer,
+)
 
 
 class Log:
-    """See the module. `create` and `recover` make one. It holds the frames from `base` to `last`."""
+    """The frames from `base` to `last`. Use `create` or `recover` to get one."""
 
     def __init__(
         self,
@@ -61,9 +71,9 @@ class Log:
         """An empty log after `base`; its first segment is durable. StorageFailed or DiskFull."""
         disk, directory, _, timeline = files
         disk.make_dirs(directory)
-        place = Synced(base.index + 1, 0, base)
+        position = Synced(base.index + 1, 0, base)
         first = Segment(posixpath.join(directory, names.segment_name(timeline, base.index + 1)), base)
-        log = cls(files, [first], Writer(disk, directory, segment_bytes, place))
+        log = cls(files, [first], Writer(disk, directory, segment_bytes, position))
         log._writer.run([log._create(log._segments[0])])
         return log
 
@@ -83,8 +93,8 @@ class Log:
         """
         segments, recovery = recover(files, expected, aside_directory, lose)
         tail = segments[-1]
-        place = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.lasts)))
-        writer = Writer(files.disk, files.directory, segment_bytes, place)
+        position = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.lasts)))
+        writer = Writer(files.disk, files.directory, segment_bytes, position)
         writer.open(tail.path)
         log = cls(files, segments, writer)
         if tail.closed:
@@ -117,7 +127,7 @@ class Log:
             self.last = header.end
             self._newest = (header.first_index - 1, header.last_index, data)
         if cache.is_full and self._writer.truncations == self._truncations:
-            cache.evict(self._writer.place.point.index)
+            cache.evict(self._writer.position.point.index)
 
     def take_batch(self) -> WriteBatch | None:
         """Everything staged since the last call, or None if there is nothing."""
@@ -149,9 +159,9 @@ class Log:
     @property
     def synced(self) -> Synced:
         """The durable end of the log after the last finished batch."""
-        return self._writer.place
+        return self._writer.position
 
-    def place(self, index: int) -> Synced:
+    def position(self, index: int) -> Synced:
         """The position in the files where the frame that ends at `index` ends, as a sync mark names it."""
         segments = self._segments
         segment = segments[lookup.number_of(segments, index + 1)]
@@ -161,7 +171,7 @@ class Log:
         return Synced(segment.first_index, segment.offset(count), point)
 
     def drop_before(self, index: int) -> Drop | None:
-        """Forget whole sealed segments that end at or before `index`. Run the returned Drop in the I/O
+        """Forget complete sealed segments that end at or before `index`. Run the returned Drop in the I/O
         thread.
 
         The caller gets `index` from wal/retention.py. None if no segment can go.
@@ -239,7 +249,7 @@ class Log:
     def _seal(self, segment: Segment) -> Segment:
         segment.closed = True
         self._end_append()
-        self._operations.append(Seal(segment.path, segment.end_bytes))
+        self._operations.append(SealSegment(segment.path, segment.end_bytes))
         following = self._next_segment(segment)
         self._operations.append(self._create(following))
         return following
@@ -263,17 +273,17 @@ class Log:
             assert index == self.last.index
             return
         self._end_append()
-        place = self.place(index)
+        position = self.position(index)
         segments = self._segments
         number = lookup.number_of(segments, index + 1)
         segment = segments[number]
         unlink = tuple(later.path for later in reversed(segments[number + 1 :]))
         self._truncations += 1
         self._segments = [*segments[:number], segment.trimmed(segment.count_through(index))]
-        self._operations.append(Truncate(unlink, segment.path, place.offset, place))
+        self._operations.append(Truncate(unlink, segment.path, position.offset, position))
         if self._lower_to is None or index < self._lower_to.point.index:
-            self._lower_to = place
-        self.last = place.point
+            self._lower_to = position
+        self.last = position.point
         self._newest = (0, 0, b"")
         self._cache.cut(index)
 
@@ -328,7 +338,7 @@ class Log:
         if the log does not hold the frames, or no longer does. Reads the disk only if `is_cached` is False.
         """
         after, last, frame = self._newest
-        if (after, last) == (after_index, last_index):  # what a leader asks for after each put
+        if (after, last) == (after_index, last_index):  # what a leader reads after each put
             return frame
         truncations = self._truncations
         data = None
@@ -401,4 +411,4 @@ class Log:
         if not (segment.closed and segment.is_intact):
             return False
         is_settled = self._writer.truncations == self._truncations
-        return is_settled and self._writer.place.segment_first > segment.first_index
+        return is_settled and self._writer.position.segment_first > segment.first_index

@@ -18,7 +18,7 @@ from neumann.wal.segment import Segment
 Segments = Sequence[Segment]
 
 
-class Run(NamedTuple):
+class SegmentRun(NamedTuple):
     """Frames of one segment, from number `low` to `high` - 1."""
 
     segment: Segment
@@ -60,19 +60,19 @@ def sealed_end(segments: Segments, first_index: int) -> LogPoint | None:
     return None
 
 
-def runs(segments: Segments, after_index: int, last_index: int) -> list[Run]:
+def runs(segments: Segments, after_index: int, last_index: int) -> list[SegmentRun]:
     """The frames in (after_index, last_index], by segment; both are frame ends. Unavailable if the segments
     do not hold them, or no longer do."""
     assert after_index < last_index, "an empty range"
-    found = []
+    runs = []
     reached = after_index
     for segment in segments[number_of(segments, after_index + 1) :]:
         low, high = segment.count_through(after_index), segment.count_through(last_index)
         if segment.point(low).index != reached:
             break
         if low < high:
-            found.append(Run(segment, low, high))
+            runs.append(SegmentRun(segment, low, high))
             reached = segment.lasts[high - 1]
         if reached == last_index:
-            return found
+            return runs
     raise Unavailable(f"entries {after_index + 1}..{last_index} are not complete frames of the log")

@@ -18,8 +18,8 @@ from neumann.errors import Corrupt
 from neumann.format.frame import Frame, FrameHeader
 from neumann.format.ids import LogPoint
 from neumann.format.node_files import SyncMark
-from neumann.wal.classify import ENDS_BELOW_MANIFEST, Facts, Row, Verdict, classify
-from neumann.wal.find import Expected, Finder, Found, LogFiles, Place, list_segments
+from neumann.wal.classify import ENDS_BELOW_MANIFEST, LogState, Rule, Verdict, classify
+from neumann.wal.find import Expected, Finder, LogFiles, SegmentChain, SegmentPath, list_segments
 from neumann.wal.segment import Segment
 from neumann.wal.writer import Synced
 
@@ -82,65 +82,65 @@ def recover(
 ) -> tuple[list[Segment], Recovery]:
     """The segments of the log, and what was found; Log.recover lists the errors."""
     own, strays = list_segments(files)
-    found, row = examine(files, own, expected, lose)
-    return found.segments, _settle(files, found, row, strays, expected.mark, aside_directory)
+    chain, rule = examine(files, own, expected, lose)
+    return chain.segments, _settle(files, chain, rule, strays, expected.mark, aside_directory)
 
 
 def examine(
-    files: LogFiles, own: list[Place], expected: Expected, lose: Callable[[Loss], None] = refuse
-) -> tuple[Found, Row]:
+    files: LogFiles, own: list[SegmentPath], expected: Expected, lose: Callable[[Loss], None] = refuse
+) -> tuple[SegmentChain, Rule]:
     """Read and classify the segments `own`, with the errors of `recover`. Only `lose` changes anything."""
     mark, _, durable_index = expected
     finder = Finder(files, own, expected)
-    found = finder.find()
-    if not found.segments:
+    chain = finder.find()
+    if not chain.segments:
         raise Corrupt(
             f"{files.directory}: the log is missing; entries up to {mark.index} were once durable "
-            f"({found.where or files.directory}: {found.why})",
+            f"({chain.where or files.directory}: {chain.why})",
             remedy=REMEDY,
         )
-    tail = finder.tail() if found.end.index <= mark.index else found.end
-    if found.end.index < durable_index and mark.index < durable_index:
+    tail = finder.tail() if chain.end.index <= mark.index else chain.end
+    if chain.end.index < durable_index and mark.index < durable_index:
         tail = None
-    row = classify(_facts(found, expected, tail))
-    text = f"the log of this node {row.why}: {_describe(found, mark)}"
-    if row.name == ENDS_BELOW_MANIFEST:
+    rule = classify(_log_state(chain, expected, tail))
+    text = f"the log of this node {rule.why}: {_describe(chain, mark)}"
+    if rule.name == ENDS_BELOW_MANIFEST:
         raise ShortOfManifest(text, remedy=REMEDY)
-    if row.verdict is Verdict.REFUSED:
+    if rule.verdict is Verdict.REFUSED:
         raise Corrupt(text, remedy=REMEDY)
-    if row.verdict in (Verdict.CORRUPT, Verdict.LOST):
-        last = found.segments[-1]
-        end = Synced(last.first_index, last.end_bytes, found.end)
-        lose(Loss(text, end, tail, tuple(found.configurations)))
-    return found, row
+    if rule.verdict in (Verdict.CORRUPT, Verdict.LOST):
+        last = chain.segments[-1]
+        end = Synced(last.first_index, last.end_bytes, chain.end)
+        lose(Loss(text, end, tail, tuple(chain.configurations)))
+    return chain, rule
 
 
 def _settle(
-    files: LogFiles, found: Found, row: Row, strays: list[str], mark: SyncMark, aside: str
+    files: LogFiles, chain: SegmentChain, rule: Rule, strays: list[str], mark: SyncMark, aside: str
 ) -> Recovery:
     disk = files.disk
     for path in strays:
         _set_aside(disk, path, aside)
-    cut = _cut(disk, found, aside) if found.torn or found.files_after else None
-    assert cut is None or row.verdict is not Verdict.INTACT
-    _make_durable(disk, files.directory, found, mark)
+    cut = _cut(disk, chain, aside) if chain.torn or chain.files_after else None
+    assert cut is None or rule.verdict is not Verdict.INTACT
+    _make_durable(disk, files.directory, chain, mark)
     return Recovery(
-        found.headers,
-        found.segments[0].previous,
+        chain.headers,
+        chain.segments[0].previous,
         cut,
         tuple(posixpath.basename(path) for path in strays),
-        tuple(found.before),
-        tuple(path for path, _ in found.lost_headers),
+        tuple(chain.before),
+        tuple(path for path, _ in chain.lost_headers),
     )
 
 
-def _facts(found: Found, expected: Expected, tail: LogPoint | None) -> Facts:
+def _log_state(chain: SegmentChain, expected: Expected, tail: LogPoint | None) -> LogState:
     mark, manifest_point, durable_index = expected
     mark_point = LogPoint(mark.index, mark.term, mark.chain)
-    base = found.segments[0].previous
-    return Facts(
+    base = chain.segments[0].previous
+    return LogState(
         base_index=base.index,
-        end_index=found.end.index,
+        end_index=chain.end.index,
         mark_index=max(mark.index, durable_index),
         manifest_index=manifest_point.index,
         mark_found=(mark.segment_first <= base.index and base == mark_point)
@@ -148,50 +148,50 @@ def _facts(found: Found, expected: Expected, tail: LogPoint | None) -> Facts:
             segment.first_index == mark.segment_first
             and segment.point(segment.count_through(mark.index)) == mark_point
             and segment.offset(segment.count_through(mark.index)) == mark.offset
-            for segment in found.segments
+            for segment in chain.segments
         ),
-        mark_segment_lost=found.end == mark_point
-        and found.segments[-1].closed
+        mark_segment_lost=chain.end == mark_point
+        and chain.segments[-1].closed
         and mark.segment_first == mark.index + 1,
         manifest_found=any(
             segment.point(segment.count_through(manifest_point.index)) == manifest_point
-            for segment in found.segments
+            for segment in chain.segments
         ),
         tail_known=tail is not None,
-        bytes_after=bool(found.torn),
-        files_after=bool(found.files_after),
+        bytes_after=bool(chain.torn),
+        files_after=bool(chain.files_after),
     )
 
 
-def _describe(found: Found, mark: SyncMark) -> str:
-    tail, end = found.segments[-1], found.end
+def _describe(chain: SegmentChain, mark: SyncMark) -> str:
+    tail, end = chain.segments[-1], chain.end
     first, last = end.index + 1, max(mark.index, end.index)
-    if found.corrupt is not None:
-        first, last = found.corrupt.first_index, max(last, found.corrupt.last_index)
+    if chain.corrupt is not None:
+        first, last = chain.corrupt.first_index, max(last, chain.corrupt.last_index)
     what = f"entries {first}..{last} are concerned" if first <= last else "no known entry is concerned"
-    files = f"; {found.files_after[0]} does not continue it" if found.files_after else ""
+    files = f"; {chain.files_after[0]} does not continue it" if chain.files_after else ""
     return (
-        f"{tail.path}, offset {tail.end_bytes}: {what}: {found.why}{files} (the log holds "
-        f"{found.segments[0].first_index}..{end.index}; the sync mark names {mark.index}, at offset "
+        f"{tail.path}, offset {tail.end_bytes}: {what}: {chain.why}{files} (the log holds "
+        f"{chain.segments[0].first_index}..{end.index}; the sync mark names {mark.index}, at offset "
         f"{mark.offset} of the segment that starts at {mark.segment_first})"
     )
 
 
-def _cut(disk: Disk, found: Found, aside_directory: str) -> Cut:
-    tail = found.segments[-1]
+def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
+    tail = chain.segments[-1]
     kept = []
-    if found.torn:
+    if chain.torn:
         disk.make_dirs(aside_directory)
         copy = _free(disk, aside_directory, f"{posixpath.basename(tail.path)}.{tail.end_bytes}.torn")
-        write_durable(disk, copy, found.torn)
+        write_durable(disk, copy, chain.torn)
         kept.append(copy)
-    sizes = [disk.stat(path).size_bytes for path in found.files_after]
-    kept += [_set_aside(disk, path, aside_directory) for path in reversed(found.files_after)]
+    sizes = [disk.stat(path).size_bytes for path in chain.files_after]
+    kept += [_set_aside(disk, path, aside_directory) for path in reversed(chain.files_after)]
     return Cut(
         tail.path,
         tail.end_bytes,
-        found.end.index + 1,
-        len(found.torn) + sum(sizes),
+        chain.end.index + 1,
+        len(chain.torn) + sum(sizes),
         tuple(kept),
     )
 
@@ -214,16 +214,16 @@ def _free(disk: Disk, directory: str, name: str) -> str:
     return path
 
 
-def _make_durable(disk: Disk, directory: str, found: Found, mark: SyncMark) -> None:
+def _make_durable(disk: Disk, directory: str, chain: SegmentChain, mark: SyncMark) -> None:
     """Sync what the last run may not have synced, and leave nothing after the last frame.
 
     What follows the mark is written again, because the last run's fsync may have failed.
     """
-    for path in found.empty:
+    for path in chain.empty:
         disk.unlink(path)
-    headers = dict(found.lost_headers)
-    for segment in found.segments:
-        is_tail, header = segment is found.segments[-1], headers.get(segment.path)
+    headers = dict(chain.lost_headers)
+    for segment in chain.segments:
+        is_tail, header = segment is chain.segments[-1], headers.get(segment.path)
         if segment.first_index < mark.segment_first and not is_tail and header is None:
             continue
         begin = mark.offset if segment.first_index == mark.segment_first else 0

@@ -11,7 +11,7 @@ RECENT_BYTES = 16 * 1024 * 1024
 
 
 def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
-    """How many of the newest entries fit into `bytes_max`, in whole segments. More if those segments hold
+    """How many of the newest entries fit into `bytes_max`, in complete segments. More if those segments hold
     less than RECENT_BYTES."""
     kept_bytes, first_index = 0, segments[-1].last_index + 1
     for segment in reversed(segments):
@@ -42,8 +42,8 @@ def retain(
     entries stay, and so does the open segment.
     """
     assert segments and retain_entries >= 0
-    needed_by_nobody = unneeded_through(snapshot_index, archived_through)
-    limit = min(needed_by_nobody, segments[-1].last_index - retain_entries)
+    unneeded = unneeded_through(snapshot_index, archived_through)
+    limit = min(unneeded, segments[-1].last_index - retain_entries)
     if pinned_index is not None:
         limit = min(limit, pinned_index)
     dropped = segments[0].first_index - 1

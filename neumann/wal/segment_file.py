@@ -86,18 +86,18 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
     if not data:
         raise Corrupt(f"{where}: the file is empty")
     header = segment_format.decode_header(data, where)
-    found = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES if bodies else _NO_BODIES)
-    segment, frames = found.segment, found.headers
+    scanned = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES if bodies else _NO_BODIES)
+    segment, frames = scanned.segment, scanned.headers
     last = segment.point(len(frames))
-    place = f"{where}, offset {segment.end_bytes}, index {last.index + 1}"
-    if found.bytes_after:
-        end, corruption = End.BROKEN, f"{place}: {found.why}"
+    location = f"{where}, offset {segment.end_bytes}, index {last.index + 1}"
+    if scanned.bytes_after:
+        end, corruption = End.BROKEN, f"{location}: {scanned.why}"
     elif segment.closed:
         end, corruption = End.SEALED, ""
     elif len(data) > segment.end_bytes or may_be_open:
-        end, corruption = End.OPEN, f"{place}: zeros to the end, the segment is still open"
+        end, corruption = End.OPEN, f"{location}: zeros to the end, the segment is still open"
     else:
-        end, corruption = End.BROKEN, f"{place}: it ends here and is not sealed, so it is a part of a file"
+        end, corruption = End.BROKEN, f"{location}: it ends here and is not sealed, so it is a part of a file"
     return SegmentScan(
         header,
         last,
@@ -115,15 +115,15 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
 def scan_part(data: bytes, where: str) -> SegmentScan:
     """Read every byte of a part. It is OPEN if it ends as an interrupted append leaves it: inside a frame, or
     with zeros from a sector boundary on. Any other fault makes it BROKEN."""
-    found = scan_segment(data, where, bodies=True, may_be_open=True)
-    if found.end is End.BROKEN:
+    scanned = scan_segment(data, where, bodies=True, may_be_open=True)
+    if scanned.end is End.BROKEN:
         written = data[: -(-used_bytes(data) // _SECTOR_BYTES) * _SECTOR_BYTES]
         try:
             frame_format.decode(written, intact_frames(data, where).bytes)
         except CorruptFrame as error:
             if error.what == "short":
-                return found._replace(end=End.OPEN)
-    return found
+                return scanned._replace(end=End.OPEN)
+    return scanned
 
 
 def seal_frame(end: bytes) -> Frame | None:

@@ -70,7 +70,7 @@ class TwoSlotFile(Generic[T]):
         return self._sequence, value
 
     def repair(self) -> T:
-        """Make both slots equal and return the value. Call it at start, before the node answers anything."""
+        """Make both slots equal and return the value. Call it at start, before the node serves anything."""
         _, value = self.read()
         self.write(value)
         return value

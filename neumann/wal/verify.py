@@ -47,18 +47,18 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
     """
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
-    found = scan(data, Segment(path, header.previous), 0, 0 if bodies else (1 << 64) - 1)
-    segment = found.segment
-    if found.bytes_after or found.corrupt is not None:
+    scanned = scan(data, Segment(path, header.previous), 0, 0 if bodies else (1 << 64) - 1)
+    segment = scanned.segment
+    if scanned.bytes_after or scanned.corrupt is not None:
         raise Corrupt(
-            f"{path}: {found.why}; {segment.end_bytes} bytes, entries {segment.first_index}.."
+            f"{path}: {scanned.why}; {segment.end_bytes} bytes, entries {segment.first_index}.."
             f"{segment.last_index}, are good before it",
             detail={"path": path, "offset": segment.end_bytes, "first_index": segment.last_index + 1},
         )
     return SegmentSummary(
         path,
         header,
-        tuple(found.headers),
+        tuple(scanned.headers),
         segment.point(len(segment.lasts)),
         segment.end_bytes,
         segment.closed and len(data) == segment.end_bytes,

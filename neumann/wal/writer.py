@@ -49,7 +49,7 @@ class Append(NamedTuple):
     end: Synced
 
 
-class Seal(NamedTuple):
+class SealSegment(NamedTuple):
     """Trim the open segment to its frames; nothing more is written to it."""
 
     path: str
@@ -65,7 +65,7 @@ class Create(NamedTuple):
 
 
 class Truncate(NamedTuple):
-    """Unlink whole segments, newest first, and cut the one before them to `size`."""
+    """Unlink complete segments, newest first, and cut the one before them to `size`."""
 
     unlink: tuple[str, ...]
     path: str
@@ -73,14 +73,14 @@ class Truncate(NamedTuple):
     end: Synced
 
 
-Operation = Append | Seal | Create | Truncate
+Operation = Append | SealSegment | Create | Truncate
 
 
 class Writer:
     """The one writer of a log, for one thread at a time. Any thread may read these, which change when a batch
     runs:
 
-    place            the durable end of the log
+    position         the durable end of the log
     truncations      how many truncations are done
     reserved_bytes   the size of the open segment's file
     waits_for_space  the next segment could not be created; running a batch, even an empty one, tries again
@@ -89,9 +89,9 @@ class Writer:
     At most `segment_bytes` are reserved at a time.
     """
 
-    def __init__(self, disk: Disk, directory: str, segment_bytes: int, place: Synced) -> None:
+    def __init__(self, disk: Disk, directory: str, segment_bytes: int, position: Synced) -> None:
         assert segment_bytes > 0
-        self.place = place
+        self.position = position
         self.reserved_bytes = 0
         self._disk = disk
         self._directory = directory
@@ -102,7 +102,7 @@ class Writer:
         self._failed = ""
         self.truncations = 0
         self.waits_for_space = False
-        self._reached = place
+        self._reached = position
         self._is_dirty = False
 
     def open(self, path: str) -> None:
@@ -123,23 +123,23 @@ class Writer:
             raise self._failure(error) from error
         finally:
             self.waits_for_space = bool(self._queue)
-        return self.place
+        return self.position
 
     def has_reserved(self, size_bytes: int) -> bool:
         """Whether nothing is queued, and so many more bytes fit into the reserved space."""
-        return not (self._queue or self._failed) and self.place.offset + size_bytes <= self.reserved_bytes
+        return not (self._queue or self._failed) and self.position.offset + size_bytes <= self.reserved_bytes
 
     def append_reserved(self, data: bytes, point: LogPoint) -> Synced:
         """Write and sync the frame that ends at `point`. Only if `has_reserved` for it. StorageFailed."""
-        file, (segment_first, offset, _) = self._file, self.place
+        file, (segment_first, offset, _) = self._file, self.position
         assert file is not None
         try:
             file.pwrite(data, offset)
             file.sync()
         except OSError as error:
             raise self._failure(error) from error
-        self._reached = self.place = make(Synced, (segment_first, offset + len(data), point))
-        return self.place
+        self._reached = self.position = make(Synced, (segment_first, offset + len(data), point))
+        return self.position
 
     def close(self) -> None:
         """Close the open segment."""
@@ -165,13 +165,13 @@ class Writer:
             assert self._file is not None
             self._file.sync()
             self._is_dirty = False
-        self.place = self._reached
+        self.position = self._reached
 
     def _do(self, operation: Operation) -> None:
         if isinstance(operation, Append):
             self._append(operation)
             self._reached = operation.end
-        elif isinstance(operation, Seal):
+        elif isinstance(operation, SealSegment):
             self._seal(operation)
         elif isinstance(operation, Create):
             self._create(operation)
@@ -179,7 +179,7 @@ class Writer:
         else:
             self._truncate(operation)
             # Set this even if what follows finds the disk full: the old end is no longer in the log.
-            self._reached = self.place = operation.end
+            self._reached = self.position = operation.end
             self.truncations += 1
 
     def _append(self, operation: Append) -> None:
@@ -195,7 +195,7 @@ class Writer:
         self._is_dirty = True
         file.pwrite(data, operation.offset)
 
-    def _seal(self, operation: Seal) -> None:
+    def _seal(self, operation: SealSegment) -> None:
         assert self._file is not None and operation.path == self._path
         self._file.truncate(operation.size)
         self._file.sync()
@@ -277,9 +277,9 @@ class Drop:
         """Unlink the segments, oldest first, each durably. OSError if that fails."""
         disk, directory, _, _ = self._files
         own, _ = list_segments(self._files)
-        for place in own:
-            if place.first_index <= self._last_index:
-                disk.unlink(place.path)
+        for entry in own:
+            if entry.first_index <= self._last_index:
+                disk.unlink(entry.path)
                 disk.sync_dir(directory)
 
 

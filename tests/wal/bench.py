@@ -109,14 +109,14 @@ class Bench:
 
     def give_up(self, durable_index: int = 0) -> tuple[Recovery, Loss]:
         """Start again, and give up what is damaged. As in a node, the mark is lowered first."""
-        told: list[Loss] = []
+        reported: list[Loss] = []
 
         def lose(loss: Loss) -> None:
-            told.append(loss)
+            reported.append(loss)
             self.mark(loss.end)
 
         recovery = self.recover(lose, durable_index)
-        [loss] = told
+        [loss] = reported
         return recovery, loss
 
     def append(self, kinds: str, term: int = 1, after: int | None = None) -> None:
@@ -148,9 +148,9 @@ class Bench:
         self.acknowledged = [f for f in self.staged if f.header.last_index <= synced.point.index]
         assert end_of(self.acknowledged, self.log.base) == synced.point
 
-    def mark(self, place: Synced | None = None) -> None:
-        """Write the sync mark: the durable end of the log, or `place`."""
-        self.mark_file.write(self._mark(place or self.log.synced))
+    def mark(self, position: Synced | None = None) -> None:
+        """Write the sync mark: the durable end of the log, or `position`."""
+        self.mark_file.write(self._mark(position or self.log.synced))
 
     def drop(self, index: int) -> None:
         """Move the manifest to `index`, and drop what it covers."""
@@ -164,9 +164,11 @@ class Bench:
             self.acknowledged = [frame for frame in self.acknowledged if frame.header.last_index > base]
             drop.run()
 
-    def _mark(self, place: Synced) -> SyncMark:
+    def _mark(self, position: Synced) -> SyncMark:
         manifest = self.manifest_point
-        return SyncMark(place.segment_first, place.offset, *place.point, manifest.index, manifest.term)
+        return SyncMark(
+            position.segment_first, position.offset, *position.point, manifest.index, manifest.term
+        )
 
 
 def three_segments() -> Bench:

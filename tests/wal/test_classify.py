@@ -1,12 +1,12 @@
-"""The table that distinguishes a torn batch from corruption: one test for each row."""
+"""The table that distinguishes a torn batch from corruption: one test for each rule."""
 
 from __future__ import annotations
 
 import pytest
 
-from neumann.wal.classify import ROWS, Facts, Verdict, classify
+from neumann.wal.classify import RULES, LogState, Verdict, classify
 
-INTACT = Facts(
+INTACT = LogState(
     base_index=10,
     end_index=50,
     mark_index=40,
@@ -44,11 +44,11 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("name", "facts", "verdict"), CASES)
-def test_row(name: str, facts: Facts, verdict: Verdict) -> None:
-    row = classify(facts)
-    assert (row.name, row.verdict) == (name, verdict)
+@pytest.mark.parametrize(("name", "state", "verdict"), CASES)
+def test_rule(name: str, state: LogState, verdict: Verdict) -> None:
+    rule = classify(state)
+    assert (rule.name, rule.verdict) == (name, verdict)
 
 
-def test_every_row_has_a_case() -> None:
-    assert {row.name for row in ROWS} == {name for name, _, _ in CASES}
+def test_every_rule_has_a_case() -> None:
+    assert {rule.name for rule in RULES} == {name for name, _, _ in CASES}

@@ -162,8 +162,8 @@ def test_lookups(bench: Bench) -> None:
         assert bench.log.end_at(index) == expected
     for index, before in [(1, 0), (2, 1), (3, 2), (5, 2), (6, 5), (7, 6), (8, 6), (9, 8), (50, 8)]:
         assert bench.log.point_before(index).index == before
-    assert bench.log.place(6) == (7, SEGMENT_HEADER_BYTES, ends[3])
-    assert bench.log.place(0) == (1, SEGMENT_HEADER_BYTES, BASE)
+    assert bench.log.position(6) == (7, SEGMENT_HEADER_BYTES, ends[3])
+    assert bench.log.position(0) == (1, SEGMENT_HEADER_BYTES, BASE)
 
 
 @pytest.mark.parametrize("is_cached", [True, False])

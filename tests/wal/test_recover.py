@@ -297,8 +297,8 @@ def test_a_segment_of_another_cluster_is_refused(
 
 def test_a_mark_of_another_disk_is_refused(bench: Bench) -> None:
     mark = bench.mark_file.read()[1]
-    for wrong in (mark._replace(chain=1), mark._replace(term=3), mark._replace(offset=mark.offset - 1)):
-        bench.mark_file.write(wrong)
+    for other_mark in (mark._replace(chain=1), mark._replace(term=3), mark._replace(offset=mark.offset - 1)):
+        bench.mark_file.write(other_mark)
         refused(bench, "where the sync mark names one")
 
 
@@ -317,7 +317,7 @@ def test_a_log_that_begins_after_the_manifest_is_refused(bench: Bench) -> None:
 
 
 def test_a_mark_below_the_log_is_harmless_if_the_manifest_reaches_it(bench: Bench) -> None:
-    mark = bench.log.place(2)
+    mark = bench.log.position(2)
     bench.recover()
     bench.drop(8)
     bench.mark(mark)

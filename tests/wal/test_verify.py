@@ -51,7 +51,7 @@ def test_a_copy_cut_short() -> None:
     info = bench.log.segments()[0]
     file = bench.disk.open(info.path, write=True)
     whole = {0: False}
-    ends = [64, *(place.offset for place in (bench.log.place(1), bench.log.place(4)))]
+    ends = [64, *(position.offset for position in (bench.log.position(1), bench.log.position(4)))]
     for size in range(info.bytes - 1, -1, -1):
         file.truncate(size)
         try:

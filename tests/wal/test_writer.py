@@ -135,7 +135,7 @@ def test_a_stop_while_what_replaces_the_log_s_end_waits_for_room() -> None:
     bench.mark(batch.lower_to)
     with pytest.raises(DiskFull):
         batch.run()
-    assert bench.log.synced == bench.log.place(2)
+    assert bench.log.synced == bench.log.position(2)
     bench.log.close()
     bench.mark()
     again = Bench(disk.kill())
