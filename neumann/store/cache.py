@@ -74,7 +74,7 @@ class BlockCache:
             if cost <= self.bytes_max and block not in self._entries:
                 self._entries[block] = rows, cost
                 self.size_bytes += cost
-                self._make_room()
+                self._evict()
 
     def keep_prints(self, kept: list[str | None], first: int, prints: Sequence[str]) -> None:
         """Put the fingerprints of some blocks into a table's own list, from position `first` on, where a
@@ -89,13 +89,13 @@ class BlockCache:
             self._prints_bytes += cost
             self.size_bytes += cost
             while self._prints_bytes > self.bytes_max // 2:
-                old, place, count, old_bytes = self._prints.popleft()
-                old[place : place + count] = [None] * count
+                old, position, count, old_bytes = self._prints.popleft()
+                old[position : position + count] = [None] * count
                 self._prints_bytes -= old_bytes
                 self.size_bytes -= old_bytes
-            self._make_room()
+            self._evict()
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         while self.size_bytes > self.bytes_max and self._entries:
             _, (_, evicted_bytes) = self._entries.popitem(last=False)
             self.size_bytes -= evicted_bytes
@@ -124,22 +124,22 @@ class RowCache:
     def get(self, row: str) -> Version | None:
         """The row's version in the tables, or None if it is not cached."""
         version = self.version
-        found = self._young.get(row)
-        if found is None:
-            found = self._old.get(row)
-            if found is None:
+        cached = self._young.get(row)
+        if cached is None:
+            cached = self._old.get(row)
+            if cached is None:
                 return None
-            self.put(row, found, version)
+            self.put(row, cached, version)
         self.hits += 1
-        return found
+        return cached
 
     def young(self) -> Mapping[str, Version]:
         """The rows that were read recently. A caller that finds one here adds to `hits`."""
         return self._young
 
-    def put(self, row: str, found: Version, version: int) -> None:
+    def put(self, row: str, cached: Version, version: int) -> None:
         """Keep a row. `version` is this cache's version from before the caller took the tables."""
-        cost = len(row) + len(found[0] or b"") + _ROW_BYTES
+        cost = len(row) + len(cached[0] or b"") + _ROW_BYTES
         if cost > self._half_bytes:
             return
         with self._mutex:
@@ -147,7 +147,7 @@ class RowCache:
                 return
             if self._young_bytes + cost > self._half_bytes:
                 self._old, self._young, self._young_bytes = self._young, {}, 0
-            self._young[row] = found
+            self._young[row] = cached
             self._young_bytes += cost
 
     def forget(self, rows: Mapping[str, object] | None) -> None:

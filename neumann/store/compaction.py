@@ -53,13 +53,13 @@ def _full_tier(tables: tuple[TableRef, ...]) -> tuple[TableRef, ...]:
     tiers = [_tier(table) for table in tables]
     for tier in sorted(set(tiers)):
         first = count = 0
-        for place in range(len(tiers) + 1):
-            if place < len(tiers) and tiers[place] <= tier:
-                count += tiers[place] == tier
+        for position in range(len(tiers) + 1):
+            if position < len(tiers) and tiers[position] <= tier:
+                count += tiers[position] == tier
                 continue
             if count >= FAN:
-                return tables[first:place][-INPUTS_MAX:]
-            first, count = place + 1, 0
+                return tables[first:position][-INPUTS_MAX:]
+            first, count = position + 1, 0
     return ()
 
 

@@ -51,7 +51,7 @@ def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     def write() -> TableRef | None:
         return write_runs(disk, params["directory"], sorted_runs(rows), params["block_bytes"], "flush")
 
-    return _tell(write)
+    return _job_result(write)
 
 
 def flush_frames(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,7 +62,9 @@ def flush_frames(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     runs = sorted_runs(rows_of(params["frames"]))
     if params["drop_tombstones"]:
         runs = map(without_tombstones, runs)
-    return _tell(lambda: write_runs(disk, params["directory"], runs, params["block_bytes"], params["label"]))
+    return _job_result(
+        lambda: write_runs(disk, params["directory"], runs, params["block_bytes"], params["label"])
+    )
 
 
 def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
@@ -93,7 +95,7 @@ def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
         runs = merge_runs(sources, drop_tombstones=params["drop_tombstones"])
         return write_runs(disk, directory, runs, params["block_bytes"], "merge")
 
-    return _tell(write)
+    return _job_result(write)
 
 
 def verify(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
@@ -103,7 +105,7 @@ def verify(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     return {}
 
 
-def _tell(write: Callable[[], TableRef | None]) -> dict[str, Any]:
+def _job_result(write: Callable[[], TableRef | None]) -> dict[str, Any]:
     try:
         return {"table": write()}
     except OSError as error:
@@ -122,20 +124,20 @@ def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> I
             data = file.pread(length, offset)
         finally:
             file.close()
-        place = 0
-        while place < length:
+        position = 0
+        while position < length:
             try:
-                frame = frame_format.decode(data, place)
-                _check_place(before, frame.header, first)
+                frame = frame_format.decode(data, position)
+                _check_position(before, frame.header, first)
             except Corrupt as error:
-                where = f"{path}, offset {offset + place}"
+                where = f"{path}, offset {offset + position}"
                 raise Corrupt(f"{where}: {error.message}", detail={"path": path}) from error
             yield frame
             before = frame.header
-            place += len(frame.data)
+            position += len(frame.data)
 
 
-def _check_place(before: FrameHeader | None, header: FrameHeader, first: int) -> None:
+def _check_position(before: FrameHeader | None, header: FrameHeader, first: int) -> None:
     if before is not None:
         frame_format.check_follows(before, header)
     elif header.first_index != first:

@@ -68,14 +68,14 @@ class _Source:
 def _newest(runs: list[Columns]) -> Columns:
     """One run, with the newest version of each address. `runs` come newest first."""
     joined = concatenate(runs[::-1])
-    places = sorted(range(len(joined.keys)), key=joined.keys.__getitem__)
-    keys = itemgetter(*places)(joined.keys)
+    positions = sorted(range(len(joined.keys)), key=joined.keys.__getitem__)
+    keys = itemgetter(*positions)(joined.keys)
     if any(map(eq, keys, keys[1:])):
         is_newest = [*map(ne, keys, keys[1:]), True]
-        places, keys = list(compress(places, is_newest)), tuple(compress(keys, is_newest))
+        positions, keys = list(compress(positions, is_newest)), tuple(compress(keys, is_newest))
         if len(keys) == 1:
-            return joined.cut(places[0], places[0] + 1)
-    gather = itemgetter(*places)
+            return joined.cut(positions[0], positions[0] + 1)
+    gather = itemgetter(*positions)
     return Columns(keys, gather(joined.values), gather(joined.revisions), gather(joined.times))
 
 

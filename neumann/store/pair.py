@@ -18,16 +18,16 @@ from neumann.format.node_files import decode_note, encode_note
 
 def renew(disk: Disk, paths: Paths, token: bytes) -> None:
     """Give both directories a new name."""
-    line = encode_note([token.hex(), _read(disk, f"{paths.raft}/pair")[0]])
-    write_durable(disk, f"{paths.store}/pair", line)
-    write_durable(disk, f"{paths.raft}/pair", line)
+    note = encode_note([token.hex(), _read(disk, f"{paths.raft}/pair")[0]])
+    write_durable(disk, f"{paths.store}/pair", note)
+    write_durable(disk, f"{paths.raft}/pair", note)
 
 
 def is_copied(disk: Disk, paths: Paths) -> bool:
     """Whether store/ is of another time than raft/."""
     name = _read(disk, f"{paths.raft}/pair")[0]
-    found = _read(disk, f"{paths.store}/pair")
-    return bool(name) and bool(found[0]) and name not in found
+    store_names = _read(disk, f"{paths.store}/pair")
+    return bool(name) and bool(store_names[0]) and name not in store_names
 
 
 def _read(disk: Disk, path: str) -> list[str]:

@@ -30,7 +30,7 @@ from neumann.store.table_reader import COLD, PeekResult, Table
 from neumann.store.view import Skipping, View
 
 
-class _Places(NamedTuple):
+class _Levels(NamedTuple):
     active: Memtable
     frozen: tuple[FrozenMemtable, ...]
     tables: tuple[Table, ...]
@@ -47,24 +47,24 @@ class LsmTree:
         self._disk = disk
         self._deleted = DeletedRanges()
         self._table_ends = (manifest.point.index,) * len(manifest.tables)
-        self._places = _Places(Memtable(manifest.point), (), ())
+        self._levels = _Levels(Memtable(manifest.point), (), ())
 
     @classmethod
     def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> LsmTree:
         """The state of a manifest, without the log after it. Corrupt names a missing or wrong table."""
         store = cls(disk, directory, manifest, cache_bytes_max)
-        store._places = store._places._replace(tables=store.open_tables(manifest))
+        store._levels = store._levels._replace(tables=store.open_tables(manifest))
         return store
 
     @property
     def active(self) -> Memtable:
         """The memtable that apply writes to. `freeze` replaces it."""
-        return self._places.active
+        return self._levels.active
 
     @property
     def tables(self) -> tuple[Table, ...]:
         """The tables of the manifest, newest first."""
-        return self._places.tables
+        return self._levels.tables
 
     @property
     def disk_bytes(self) -> int:
@@ -74,12 +74,12 @@ class LsmTree:
     @property
     def backlog(self) -> int:
         """The number of frozen memtables that are not yet part of the manifest."""
-        return len(self._places.frozen)
+        return len(self._levels.frozen)
 
     @property
     def memtable_bytes(self) -> int:
         """The estimated size of all memtables together."""
-        return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._places.frozen)
+        return self.active.size_bytes + sum(frozen.size_bytes for frozen in self._levels.frozen)
 
     def peek(self, row: str) -> PeekResult:
         """The newest version; None if there surely is none; COLD if a disk read is needed.
@@ -87,12 +87,12 @@ class LsmTree:
         This never touches the disk, so the event loop may call it. For a deleted row it returns the
         tombstone.
         """
-        version, places = self.rows.version, self._places
-        found = self._in_memory(row, places)
-        if found is not None or not places.tables:
-            return found
+        version, levels = self.rows.version, self._levels
+        newest = self._in_memory(row, levels)
+        if newest is not None or not levels.tables:
+            return newest
         mark = print_of(row)
-        for table in places.tables:
+        for table in levels.tables:
             peeked = table.peek(row, mark)
             if peeked is COLD:
                 return COLD
@@ -103,47 +103,47 @@ class LsmTree:
 
     def peek_all(self, rows: Sequence[str]) -> list[PeekResult]:
         """HOT PATH. `peek` of each row. A row that was written or read recently costs no call."""
-        if self._places.frozen:
+        if self._levels.frozen:
             return [self.peek(row) for row in rows]
-        written, read = self._places.active.rows.get, self.rows.young().get
-        found: list[PeekResult] = []
+        written, read = self._levels.active.rows.get, self.rows.young().get
+        results: list[PeekResult] = []
         hits = 0
         for row in rows:
             version = written(row)
             if version is None and (version := read(row)) is not None:
                 hits += 1
-            found.append(version or self.peek(row))
+            results.append(version or self.peek(row))
         self.rows.hits += hits
-        return found
+        return results
 
     def get(self, row: str) -> Version | None:
         """The same as `peek`, but it reads the disk if necessary. Any thread may call it."""
-        version, places = self.rows.version, self._places
-        found = self._in_memory(row, places)
-        if found is not None or not places.tables:
-            return found
+        version, levels = self.rows.version, self._levels
+        newest = self._in_memory(row, levels)
+        if newest is not None or not levels.tables:
+            return newest
         mark = print_of(row)
-        for table in places.tables:
-            found = table.get(row, mark)
-            if found is not None:
-                self._keep(row, found, version)
-                return found
+        for table in levels.tables:
+            newest = table.get(row, mark)
+            if newest is not None:
+                self._keep(row, newest, version)
+                return newest
         return None
 
-    def _in_memory(self, row: str, places: _Places) -> Version | None:
-        found = places.active.rows.get(row)
-        if found is not None:
-            return found
-        for memtable in places.frozen:
-            found = memtable.rows.get(row)
-            if found is not None:
-                return found
+    def _in_memory(self, row: str, levels: _Levels) -> Version | None:
+        newest = levels.active.rows.get(row)
+        if newest is not None:
+            return newest
+        for memtable in levels.frozen:
+            newest = memtable.rows.get(row)
+            if newest is not None:
+                return newest
         return self.rows.get(row)
 
-    def _keep(self, row: str, found: Version, version: int) -> None:
+    def _keep(self, row: str, newest: Version, version: int) -> None:
         """Cache a row from tables that were taken at `version`. Not a tombstone: a merge may drop it."""
-        if found[0] is not None:
-            self.rows.put(row, found, version)
+        if newest[0] is not None:
+            self.rows.put(row, newest, version)
 
     def view(self) -> View:
         """The current state, which any thread may read later. Call this on the event loop, between
@@ -151,20 +151,20 @@ class LsmTree:
 
         It copies the active memtable: some 50 us for 10,000 rows.
         """
-        active, frozen, tables = self._places
+        active, frozen, tables = self._levels
         skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
         return View(active.rows.copy(), frozen, tables, skipping)
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""
-        active, frozen, tables = self._places
+        active, frozen, tables = self._levels
         ended = FrozenMemtable(active, point, time_ns)
-        self._places = _Places(Memtable(point), (ended, *frozen), tables)
+        self._levels = _Levels(Memtable(point), (ended, *frozen), tables)
         return ended
 
     def open_tables(self, manifest: Manifest) -> tuple[Table, ...]:
         """The tables of a manifest; opens those that are not open yet. Any thread may call this."""
-        open_already = {table.ref.digest: table for table in self._places.tables}
+        open_already = {table.ref.digest: table for table in self._levels.tables}
         tables = []
         for ref in manifest.tables:
             table = open_already.get(ref.digest)
@@ -182,7 +182,7 @@ class LsmTree:
 
     def reopen(self, digest: bytes) -> None:
         """Read this table from the file that replaced its corrupt one. Any thread may call this."""
-        for table in self._places.tables:
+        for table in self._levels.tables:
             if table.ref.digest == digest:
                 table.reopen()
 
@@ -195,12 +195,12 @@ class LsmTree:
         assert manifest.point.index >= self.manifest.point.index
         opened = self.open_tables(manifest) if tables is None else tables
         assert [table.ref for table in opened] == list(manifest.tables)
-        active, frozen, _ = self._places
+        active, frozen, _ = self._levels
         for one in frozen:
             if one.point.index <= manifest.point.index:
                 self.rows.forget(one.rows if one.is_read else None)
         waiting = tuple(one for one in frozen if one.point.index > manifest.point.index)
-        self._places = _Places(active, waiting, opened)
+        self._levels = _Levels(active, waiting, opened)
         self._table_ends = self._ends_of(manifest, frozen)
         self.manifest = manifest
 

@@ -36,7 +36,7 @@ from neumann.store.cache import BlockCache
 
 
 class Cold(Enum):
-    """The type of COLD: the answer needs a read."""
+    """The type of COLD: the lookup needs a read."""
 
     COLD = "cold"
 
@@ -101,8 +101,8 @@ class Table:
         if (rows := self._cache.block(block)) is None:
             content = self._content(self._stored(number, number + 1), number)
             if not self._cache.note_read(block, len(content)):
-                found = table_format.find_version(content, prints.index(mark), key)
-                return found or _find(self._rows(content, number), key)
+                version = table_format.find_version(content, prints.index(mark), key)
+                return version or _find(self._rows(content, number), key)
             rows = self._rows(content, number)
             self._cache.put_rows(block, rows, len(content))
         return _find(rows, key)
@@ -122,12 +122,12 @@ class Table:
             if reverse:
                 low, high = first + end - high, first + end - low
             rows = self._run(low, high)
-            from_place = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
-            to_place = len(rows.keys)
+            first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
+            end_row = len(rows.keys)
             if stop is not None and rows.keys[-1] >= stop:
-                to_place = bisect_left(rows.keys, stop)
-            if to_place - from_place < len(rows.keys):
-                rows = rows.cut(from_place, to_place)
+                end_row = bisect_left(rows.keys, stop)
+            if end_row - first_row < len(rows.keys):
+                rows = rows.cut(first_row, end_row)
             if rows.keys:
                 yield rows
 
@@ -172,8 +172,8 @@ class Table:
             if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
                 self._check_filter(number // FILTER_BLOCKS, b"".join(prints))
                 prints.clear()
-        found = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
-        if found != self.ref:
+        actual = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
+        if actual != self.ref:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
 
     def check(self) -> None:
@@ -255,9 +255,9 @@ class Table:
 
 
 def _find(block: Columns, key: str) -> Version | None:
-    place = bisect_left(block.keys, key)
-    if place < len(block.keys) and block.keys[place] == key:
-        return block.version(place)
+    position = bisect_left(block.keys, key)
+    if position < len(block.keys) and block.keys[position] == key:
+        return block.version(position)
     return None
 
 

@@ -30,13 +30,13 @@ class Skipping(NamedTuple):
 
     The view includes every entry up to `as_of`. `table_ends` has, for each table file, an index that none of
     its entries exceeds; it never rises from a newer file to an older one. `known` are the ranges that earlier
-    views found, and `found` takes those of this one.
+    views found, and `discovered` takes those of this one.
     """
 
     as_of: int
     table_ends: Sequence[int]
     known: Sequence[DeletedRange]
-    found: DeletedRanges
+    discovered: DeletedRanges
 
 
 class View:
@@ -87,18 +87,18 @@ class View:
         assert limit is None or limit >= 0
         value_bytes = 0
         blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
-        found: list[tuple[str, Version]] = []
+        page: list[tuple[str, Version]] = []
         for run in self._runs(start, stop, reverse, blocks_per_read):
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = list(zip(run.keys, versions, strict=True))
-            found.extend(reversed(rows) if reverse else rows)
-            if limit is not None and len(found) >= limit:
+            page.extend(reversed(rows) if reverse else rows)
+            if limit is not None and len(page) >= limit:
                 break
             if bytes_enough is not None:
                 value_bytes += sum(len(value) for value in run.values if value is not None)
-                if value_bytes > bytes_enough and len(found) > 1:
+                if value_bytes > bytes_enough and len(page) > 1:
                     break
-        return found if limit is None else found[:limit]
+        return page if limit is None else page[:limit]
 
     def runs(
         self,
@@ -118,12 +118,12 @@ class View:
 
     def tables(self) -> list[str]:
         """Names of the tables that hold a live row, in order; costs one seek for each table."""
-        found: list[str] = []
+        names: list[str] = []
         rows = self.scan(limit=1)
         while rows:
-            found.append(split_row_key(rows[0][0])[0])
-            rows = self.scan(table_end(found[-1]), limit=1)
-        return found
+            names.append(split_row_key(rows[0][0])[0])
+            rows = self.scan(table_end(names[-1]), limit=1)
+        return names
 
     def count(self, start: str = "", stop: str | None = None) -> int:
         """The number of live rows; reads them all."""
@@ -181,7 +181,9 @@ def _live_runs(
 
     def remember(low: str, high: str | None) -> None:
         if tombstones >= TOMBSTONES_MIN:
-            skipping.found.add(DeletedRange(low, highest + "\0" if high is None else high, skipping.as_of))
+            skipping.discovered.add(
+                DeletedRange(low, highest + "\0" if high is None else high, skipping.as_of)
+            )
 
     for run in runs:
         live = without_tombstones(run)
@@ -210,8 +212,8 @@ def scan_range(table: str, start: str, stop: str, prefix: str) -> tuple[str, str
 def _memtable_runs(rows: Columns, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:
     low = bisect_left(rows.keys, start)
     high = len(rows.keys) if stop is None else bisect_left(rows.keys, stop)
-    for place in range(low, high, _MEMTABLE_RUN_ROWS):
-        first, end = place, min(place + _MEMTABLE_RUN_ROWS, high)
+    for position in range(low, high, _MEMTABLE_RUN_ROWS):
+        first, end = position, min(position + _MEMTABLE_RUN_ROWS, high)
         if reverse:
             first, end = low + high - end, low + high - first
         yield rows.cut(first, end)
