@@ -6,7 +6,7 @@ continue the archive. Everything is verified there. An interrupted fetch continu
 verified. `place` then moves it into place with a journaled swap: the old state stays intact until the new one
 is durable, and the vote is not touched.
 
-The leader answers `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
+The leader serves `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
             disk.unlink(f"{scratch}/{names.WAL}/{name}")
 
 
-def _reuse(disk: Disk, scratch: str, places: Sequence[str], refs: Sequence[TableRef]) -> list[TableRef]:
+def _reuse(disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef]) -> list[TableRef]:
     """Link the tables that this node already has, after reading and verifying them; return the others."""
     missing = []
     for ref in refs:
@@ -158,9 +158,9 @@ def _reuse(disk: Disk, scratch: str, places: Sequence[str], refs: Sequence[Table
         path = f"{scratch}/{names.STORE}/{name}"
         if disk.exists(path):
             continue
-        for place_ in places:
-            if disk.exists(f"{place_}/{name}") and _is_good(disk, f"{place_}/{name}", ref):
-                disk.link(f"{place_}/{name}", path)
+        for directory in directories:
+            if disk.exists(f"{directory}/{name}") and _is_good(disk, f"{directory}/{name}", ref):
+                disk.link(f"{directory}/{name}", path)
                 break
         else:
             missing.append(ref)
@@ -198,9 +198,9 @@ async def fetch_segment(
 
 
 def _check_segment(disk: Disk, path: str) -> None:
-    found = scan_segment(read_file(disk, path), path, bodies=True)
-    if found.end is not End.SEALED:
-        raise Corrupt(found.corruption)
+    scanned = scan_segment(read_file(disk, path), path, bodies=True)
+    if scanned.end is not End.SEALED:
+        raise Corrupt(scanned.corruption)
 
 
 def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence[str]) -> None:
@@ -208,13 +208,13 @@ def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence
     last: LogPoint | None = None
     for name in ordered:
         path = f"{scratch}/{names.WAL}/{name}"
-        found = scan_segment(read_file(disk, path), path, bodies=True)
-        if found.end is not End.SEALED:
-            raise Corrupt(found.corruption)
-        if found.header.cluster_id != manifest.history.cluster_id:
+        scanned = scan_segment(read_file(disk, path), path, bodies=True)
+        if scanned.end is not End.SEALED:
+            raise Corrupt(scanned.corruption)
+        if scanned.header.cluster_id != manifest.history.cluster_id:
             raise Corrupt(f"{path}: a segment of another cluster")
-        if last is not None and found.header.previous != last:
+        if last is not None and scanned.header.previous != last:
             raise Corrupt(f"{path}: does not continue the log that ends at {last.index}")
-        last = found.last
+        last = scanned.last
     if last is not None and last != manifest.point:
         raise Corrupt(f"the segments end at {last.index} and the snapshot is {manifest.snapshot_id}")

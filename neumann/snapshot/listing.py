@@ -13,7 +13,7 @@ def summary(published: Published) -> dict[str, object]:
     manifest, time_ns = published.manifest, published.time_ns
     if manifest is not None and time_ns and manifest.point == manifest.history.base:
         time_ns = manifest.history.records[-1].time_ns
-    line: dict[str, object] = {
+    summary: dict[str, object] = {
         "id": published.id,
         "index": published.index,
         "term": published.term,
@@ -22,7 +22,7 @@ def summary(published: Published) -> dict[str, object]:
         "complete": published.complete,
         "asked": published.asked,
     }
-    return line | {"damage": published.corruption} if published.corruption else line
+    return summary | {"damage": published.corruption} if published.corruption else summary
 
 
 def detail(published: Published) -> dict[str, object]:

@@ -1,6 +1,6 @@
 """Chooses the published snapshots that are no longer needed, and removes them.
 
-These are kept: every snapshot younger than `keep_age_min_s`; one that was asked for, for a day; the newest
+These are kept: every snapshot younger than `keep_age_min_s`; one that was requested, for a day; the newest
 `keep_newest`; and the newest of each hour for `keep_hourly_days`. The newest complete one is always kept,
 whatever the settings say. Ages are counted on a clock that never jumps.
 """
@@ -55,7 +55,7 @@ class Ages:
 def choose(
     published: Sequence[Published], policy: Policy, ages: Mapping[str, int], asked: Collection[str]
 ) -> list[str]:
-    """Ids to remove, oldest first. PURE. `asked`: more ids of snapshots that were asked for."""
+    """Ids to remove, oldest first. PURE. `asked`: more ids of snapshots that were requested."""
     newest_first = sorted(published, key=lambda p: (p.index, p.term), reverse=True)
     complete = [p for p in newest_first if p.complete]
     if not complete:

@@ -84,16 +84,16 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
 
 def list_published(disk: Files, directory: str) -> list[Published]:
     """Every snapshot in that directory, newest first. If one is there twice, it is listed once."""
-    found: dict[str, Published] = {}
+    by_id: dict[str, Published] = {}
     pool = _pool(directory)
     pooled = frozenset(disk.list(pool))
     for published in read_each(
-        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _places(disk, directory)
+        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _candidates(disk, directory)
     ):
-        known = found.get(published.id)
+        known = by_id.get(published.id)
         if known is None or (published.complete and not known.complete):
-            found[published.id] = published
-    return sorted(found.values(), key=lambda p: (p.index, p.term), reverse=True)
+            by_id[published.id] = published
+    return sorted(by_id.values(), key=lambda p: (p.index, p.term), reverse=True)
 
 
 def table_path(disk: Files, directory: str, digest: bytes) -> str:
@@ -171,8 +171,8 @@ def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
     if not disk.exists(path):
         return False
     try:
-        found = manifest_format.decode(read_file(disk, f"{path}/{names.MANIFEST}"), path)
-        if layout_digest(found) == layout_digest(manifest):
+        decoded = manifest_format.decode(read_file(disk, f"{path}/{names.MANIFEST}"), path)
+        if layout_digest(decoded) == layout_digest(manifest):
             return True
     except (FileNotFoundError, Corrupt, FormatTooNew):
         return True
@@ -231,11 +231,13 @@ def _newest_own(disk: Files, directory: str) -> Published | None:
 
     Usually the names of the directories are enough to find it, without reading older manifests.
     """
-    places = [path for path in _places(disk, directory) if path != directory]
-    named = {path: point for path in places if (point := names.parse_snapshot(posixpath.basename(path)))}
+    candidates = [path for path in _candidates(disk, directory) if path != directory]
+    named = {path: point for path in candidates if (point := names.parse_snapshot(posixpath.basename(path)))}
     newest_first = sorted(named, key=named.__getitem__, reverse=True)
-    own = next((found for path in newest_first if (found := _look_at(disk, path)).complete), None)
-    strange = [found for path in places if path not in named and (found := _look_at(disk, path)).complete]
+    own = next((snapshot for path in newest_first if (snapshot := _look_at(disk, path)).complete), None)
+    strange = [
+        snapshot for path in candidates if path not in named and (snapshot := _look_at(disk, path)).complete
+    ]
     return max([*filter(None, [own]), *strange], key=lambda p: (p.index, p.term), default=None)
 
 
@@ -249,7 +251,7 @@ def _link_target(disk: Files, path: str) -> str | None:
         return None
 
 
-def _places(disk: Files, directory: str) -> Iterator[str]:
+def _candidates(disk: Files, directory: str) -> Iterator[str]:
     """Directories that may hold a snapshot: those in this one, without links, and then this one."""
     listed = disk.list(directory)
     for name in listed:

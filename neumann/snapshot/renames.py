@@ -42,7 +42,7 @@ def finish(disk: Disk, paths: Paths) -> str:
         if not disk.exists(f"{paths.root}/{target}") and disk.exists(f"{paths.root}/{source}"):
             _move(disk, paths, source, target)
     _sync_parents(disk, paths, journal.aside)
-    if lost := _place(disk, paths, journal):
+    if lost := _move_new_state(disk, paths, journal):
         _undo(disk, paths, journal, lost)
         return f"undid the interrupted {journal.purpose}: {lost} was gone"
     for tree in journal.remove:
@@ -51,7 +51,7 @@ def finish(disk: Disk, paths: Paths) -> str:
     return f"finished the interrupted {journal.purpose}"
 
 
-def _place(disk: Disk, paths: Paths, journal: Journal) -> str:
+def _move_new_state(disk: Disk, paths: Paths, journal: Journal) -> str:
     """Move the new state into place. Returns the first source that is lost, or ""."""
     for source, target in journal.place:
         if disk.exists(f"{paths.root}/{source}"):

@@ -102,7 +102,7 @@ BUGS = (
         Mutation(
             "an install's journal goes before what it moved is durable",
             "neumann.snapshot.renames",
-            "_place",
+            "_move_new_state",
             "    _sync_parents(disk, paths, journal.place)\n",
             "",
         ),
