@@ -46,7 +46,7 @@ Lookup = Callable[[str], Version | None]
 
 class Result(NamedTuple):
     """`outcomes`: an Outcome for each entry, or None if all were applied. `skipped`: the indexes of the
-    entries that had no effect. `repeats`: for each entry that its session answered already, the index that
+    entries that had no effect. `repeats`: for each entry that its session has seen already, the index that
     its client gets."""
 
     outcomes: list[int] | None
@@ -136,8 +136,8 @@ def apply_data(
         for _op, row, condition, _value in steps:
             if condition is not None:
                 assert memtable is not None
-                found = memtable.get(row)
-                if not holds(condition, lookup(row) if found is None else found):
+                version = memtable.get(row)
+                if not holds(condition, lookup(row) if version is None else version):
                     return Outcome.CONDITION_FAILED
         return Outcome.APPLIED
 
@@ -180,9 +180,9 @@ def _run(
                 continue
             if sessions is not None and session and op == PUT and _is_plain_put(command):
                 row = table + SEPARATOR + key
-                answer = sessions.apply(session, serial, index)
-                if answer is not None:
-                    repeats[index], failed[index] = answer
+                response = sessions.apply(session, serial, index)
+                if response is not None:
+                    repeats[index], failed[index] = response
                 elif rows is not None:
                     rows[row] = (value, index, time_ns)
                 continue
@@ -192,9 +192,9 @@ def _run(
             failed[index] = Outcome.UNDECODABLE
             continue
         if sessions is not None and session:
-            answer = sessions.recall(session, serial, index)
-            if answer is not None:
-                repeats[index], failed[index] = answer
+            response = sessions.recall(session, serial, index)
+            if response is not None:
+                repeats[index], failed[index] = response
                 continue
             outcome = decide(index, steps)
             sessions.note(session, serial, index, outcome)
@@ -220,7 +220,7 @@ def _run(
 
 
 def _run_paused(header: FrameHeader, commands: Commands | None, sessions: Sessions) -> Result:
-    """Write nothing. A command whose first copy came before the pause gets that copy's answer."""
+    """Write nothing. A command whose first copy came before the pause gets that copy's response."""
     indexes = range(header.first_index, header.last_index + 1)
     failed: dict[int, int] = dict.fromkeys(indexes, Outcome.PAUSED)
     repeats: dict[int, int] = {}
@@ -233,11 +233,11 @@ def _run_paused(header: FrameHeader, commands: Commands | None, sessions: Sessio
             _, _, _, _, session, serial, _ = command
             if not session:
                 continue
-            answer = sessions.recall(session, serial, index)
-            if answer is None:
+            response = sessions.recall(session, serial, index)
+            if response is None:
                 sessions.note(session, serial, index, Outcome.PAUSED)
             else:
-                repeats[index], failed[index] = answer
+                repeats[index], failed[index] = response
     return _result(header, failed, repeats)
 
 

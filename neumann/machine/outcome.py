@@ -1,4 +1,4 @@
-"""The outcome of an entry, and the answer that its client gets. PURE."""
+"""The outcome of an entry, and the response that its client gets. PURE."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from neumann.errors import ConditionFailed, NeumannError, Paused, SessionExpired
 
 
 class Outcome(IntEnum):
-    """These numbers are part of the RPC, and of the manifest: sessions keep them in their answers."""
+    """These numbers are part of the RPC, and of the manifest: sessions keep them in their responses."""
 
     APPLIED = 0
     CONDITION_FAILED = 1

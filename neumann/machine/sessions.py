@@ -1,7 +1,7 @@
-"""Client sessions: a command that is sent twice is applied once, and gets the first answer again. PURE.
+"""Client sessions: a command that is sent twice is applied once, and gets the first response again. PURE.
 
 Raft thesis, section 6.3. A client opens a session with a command of its own (`OPEN`); the index of that entry
-is the session's id. The client then numbers its commands with serials. If it hears no answer, it sends the
+is the session's id. The client then numbers its commands with serials. If it hears no response, it sends the
 command again with the same serial, through any node. The first copy in the log decides. Each later copy
 changes nothing, and gets the first one's index and outcome.
 
@@ -16,7 +16,7 @@ Rules (R3: the log alone decides, and every replica holds the same table).
   checks is: the session, then a pause, then the conditions (apply.py).
 
 The table is part of every manifest. It belongs to one timeline: a restore starts with an empty table, because
-answers that clients got may come from entries after the restored point (restore/adopt.py).
+responses that clients got may come from entries after the restored point (restore/adopt.py).
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from neumann.machine.outcome import Outcome
 
 
 class _Session:
-    """The answers of one session, serial -> (serial, index, outcome), in the order of the log."""
+    """The responses of one session, serial -> (serial, index, outcome), in the order of the log."""
 
-    __slots__ = ("answers", "highest")
+    __slots__ = ("highest", "responses")
 
-    def __init__(self, highest: int, answers: dict[int, tuple[int, int, int]]) -> None:
+    def __init__(self, highest: int, responses: dict[int, tuple[int, int, int]]) -> None:
         self.highest = highest
-        self.answers = answers
+        self.responses = responses
 
 
 class Sessions:
@@ -45,7 +45,7 @@ class Sessions:
 
     def __init__(self, records: Iterable[SessionRecord] = ()) -> None:
         self._table = {
-            record.id: _Session(record.highest, {answer[0]: answer for answer in record.answers})
+            record.id: _Session(record.highest, {response[0]: response for response in record.answers})
             for record in records
         }
 
@@ -56,7 +56,7 @@ class Sessions:
         self._table[index] = _Session(0, {})
 
     def recall(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
-        """The remembered answer, (index, Outcome), for the entry `index` with this serial.
+        """The remembered response, (index, Outcome), for the entry `index` with this serial.
 
         None: it is the first with its serial. The caller then applies it, and passes its outcome to `note`.
         """
@@ -65,48 +65,48 @@ class Sessions:
         if session is None:
             return index, Outcome.SESSION_EXPIRED
         table[session_id] = session
-        answer = session.answers.get(serial)
-        if answer is not None:
-            return answer[1], answer[2]
+        response = session.responses.get(serial)
+        if response is not None:
+            return response[1], response[2]
         if serial <= session.highest - SESSION_SERIALS_MAX:
             return index, Outcome.SERIAL_FORGOTTEN
         return None
 
-    def answer(self, session_id: int, serial: int) -> tuple[int, int] | None:
-        """The answer that the first copy of this serial got, (index, Outcome); None if it is not known here.
+    def response_to(self, session_id: int, serial: int) -> tuple[int, int] | None:
+        """The response to the first copy of this serial, (index, Outcome); None if it is not known here.
         Changes nothing, so it may be called between entries."""
         session = self._table.get(session_id)
-        answer = session.answers.get(serial) if session is not None else None
-        return answer[1:] if answer is not None else None
+        response = session.responses.get(serial) if session is not None else None
+        return response[1:] if response is not None else None
 
     def apply(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
         """`recall`, and `note` with APPLIED, for a command that can't fail. None: the caller applies it."""
         session = self._table.get(session_id)
         if session is None or serial != session.highest + 1:
-            answer = self.recall(session_id, serial, index)
-            if answer is None:
+            response = self.recall(session_id, serial, index)
+            if response is None:
                 self.note(session_id, serial, index, Outcome.APPLIED)
-            return answer
+            return response
         del self._table[session_id]
         self._table[session_id] = session
         session.highest = serial
-        answers = session.answers
-        answers.pop(serial - SESSION_SERIALS_MAX, None)
-        answers[serial] = (serial, index, 0)
+        responses = session.responses
+        responses.pop(serial - SESSION_SERIALS_MAX, None)
+        responses[serial] = (serial, index, 0)
         return None
 
     def note(self, session_id: int, serial: int, index: int, outcome: int) -> None:
         """Remember the outcome of the entry `index`, for which `recall` returned None."""
         session = self._table[session_id]
-        answers = session.answers
+        responses = session.responses
         if serial == session.highest + 1:
-            answers.pop(serial - SESSION_SERIALS_MAX, None)
+            responses.pop(serial - SESSION_SERIALS_MAX, None)
             session.highest = serial
         elif serial > session.highest:
-            for old in [one for one in answers if one <= serial - SESSION_SERIALS_MAX]:
-                del answers[old]
+            for old in [one for one in responses if one <= serial - SESSION_SERIALS_MAX]:
+                del responses[old]
             session.highest = serial
-        answers[serial] = (serial, index, outcome)
+        responses[serial] = (serial, index, outcome)
 
     def clear(self) -> None:
         """Forget all sessions, because another timeline begins."""
@@ -115,14 +115,14 @@ class Sessions:
     def records(self) -> tuple[SessionRecord, ...]:
         """The table as the manifest holds it."""
         return tuple(
-            SessionRecord(session_id, session.highest, tuple(session.answers.values()))
+            SessionRecord(session_id, session.highest, tuple(session.responses.values()))
             for session_id, session in self._table.items()
         )
 
     def copy(self) -> Sessions:
         """A copy that later changes to this table do not reach."""
         other = Sessions()
-        other._table = {i: _Session(one.highest, one.answers.copy()) for i, one in self._table.items()}
+        other._table = {i: _Session(one.highest, one.responses.copy()) for i, one in self._table.items()}
         return other
 
     def __len__(self) -> int:

@@ -11,12 +11,12 @@ comes out exactly once; there is no "advance". This is the whole driver:
             disk.append(ready.frames)                     # written; one sync may cover many Readys
             for node_id, message in ready.messages:       # an Append names frames by index
                 network.send(node_id, disk.attach_frames(message))
-            replica.handle_ready(core, ready)                # apply, answer reads, fetch, propose a NOOP
+            replica.handle_ready(core, ready)                # apply, serve reads, fetch, propose a NOOP
             disk.after_sync(done, core, ready)            # called in the order of the Readys
 
     def done(core, ready):                                # the vote and the frames of `ready` are durable
         for node_id, message in ready.messages_after_sync: network.send(node_id, message)
-        if ready.vote: core.vote_persisted(*ready.vote)   # may answer at once, after the answers above
+        if ready.vote: core.vote_persisted(*ready.vote)   # may reply at once, after the replies above
         if ready.frames: core.persisted(*ready.frames[-1].header.end[:2], ready.truncations)
         pump(core)
 
@@ -26,10 +26,10 @@ Rules for the embedder:
 
 * The `messages_after_sync` of a Ready wait until its own vote and frames, and those of all earlier Readys,
   are durable. If nothing is outstanding, send them at once. Send them before you tell the core that the vote
-  and the frames are durable, so that answers keep their order. `messages` wait for nothing.
+  and the frames are durable, so that replies keep their order. `messages` wait for nothing.
 * If one sync covers many Readys, you may call `persisted` once, with the last frame and the `truncations` of
   the last Ready.
-* Apply entries up to `commit_index`, and report that with `applied`. Answer a read once its index is applied.
+* Apply entries up to `commit_index`, and report that with `applied`. Serve a read once its index is applied.
 * Call `tick` every `tick_ms`, and `ready` after it. Drop the ticks that a stall missed; do not make up for
   them.
 * A leader may `propose` while its `transferring` is empty. A new leader proposes the NOOP of its term first;

@@ -41,7 +41,7 @@ class Raft:
         self._election = Election(self._state, random)
         self._follower = Follower(self._state)
         self.memberships = self._state.memberships
-        """The configurations in the log; read only. An attribute, because every message asks."""
+        """The configurations in the log; read only. An attribute, because every message reads it."""
         self._leadership: Leadership | None = None
         self._reported_commit_index = initial.commit_index
         self._reported_role = (self._state.role, self._state.term, self._state.leader)
@@ -145,7 +145,7 @@ class Raft:
 
     @property
     def commits_alone(self) -> bool:
-        """Whether this node leads without other members, and its whole log is committed and reported."""
+        """Whether this node leads without other members, and its entire log is committed and reported."""
         state = self._state
         return (
             self._leadership is not None
@@ -241,7 +241,7 @@ class Raft:
         state.durable_vote = (term, voted_for)
         state.can_vote = True
         if state.role is Role.CANDIDATE and state.vote_durable:
-            self._judge(self._election.count(state.node_id, True))
+            self._act_on_vote(self._election.count(state.node_id, True))
 
     def applied(self, index: int) -> None:
         """Everything up to `index` has been applied."""
@@ -249,7 +249,7 @@ class Raft:
         self._state.applied_index = index
 
     def read_index(self, token: int) -> bool:
-        """Ask for an index at which a read is linearizable. `Ready.reads` returns it with the token, or
+        """Request an index at which a read is linearizable. `Ready.reads` returns it with the token, or
         `Ready.lost_reads` returns the token alone. False if this node does not lead."""
         if self._leadership is None:
             return False
@@ -282,7 +282,7 @@ class Raft:
         state.snapshot = max(state.snapshot, point)
         state.lift_floor()
         if state.leader:
-            state.answer(state.leader, AppendReply(state.term, True, point.index, point.term, 0))
+            state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, 0))
 
     def compact_to(self, point: LogPoint) -> None:
         """The log up to `point` is gone. `point` is an applied frame end that a durable snapshot covers."""
@@ -375,7 +375,7 @@ class Raft:
                 return
             if not request.pre:
                 self._follow(request.term, "", f"{candidate.node_id} campaigns in term {request.term}")
-        self._election.answer(candidate, request)
+        self._election.reply(candidate, request)
 
     def _on_vote_reply(self, sender: str, reply: VoteReply, incarnation: Incarnation) -> None:
         state = self._state
@@ -384,13 +384,13 @@ class Raft:
             return
         if reply.pre and reply.granted:
             if state.role is Role.PRECANDIDATE and reply.term == state.term + 1:
-                self._judge(self._election.count(sender, True))
+                self._act_on_vote(self._election.count(sender, True))
         elif reply.term > state.term:
             self._follow(reply.term, "", f"{sender} is in the later term {reply.term}")
         elif reply.term == state.term:
             standing = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
             if state.role is standing:
-                self._judge(self._election.count(sender, reply.granted))
+                self._act_on_vote(self._election.count(sender, reply.granted))
 
     def _on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
         state = self._state
@@ -408,9 +408,9 @@ class Raft:
         else:
             state.role = Role.CANDIDATE
             state.set_vote(state.term + 1, state.candidate)
-        self._judge(self._election.ask(pre, transfer))
+        self._act_on_vote(self._election.request_votes(pre, transfer))
 
-    def _judge(self, result: Vote) -> None:
+    def _act_on_vote(self, result: Vote) -> None:
         if result is Vote.LOST:
             self._follow(self._state.term, "", "")
         elif result is Vote.WON and self._state.role is Role.PRECANDIDATE:

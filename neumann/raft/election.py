@@ -1,15 +1,15 @@
 """Elections: timers, pre-votes and votes (raft paper 5.2 and 5.4, thesis 4.2.3 and 9.6).
 
 * A pre-vote changes nothing on either side. Only the winner of a pre-vote enters a new term.
-* A voter that heard from a leader within the shortest election timeout answers no request, except in a
+* A voter that heard from a leader within the shortest election timeout replies to no request, except in a
   leadership transfer. So a node that was cut off disturbs no other node when it comes back.
 * A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
   back, it is another candidate with the same name. A candidate need not be in the voter's configuration
   (thesis 4.2.2), but it counts only the votes of the voters in its own.
 * A node votes once in a term, and only for a candidate whose log is at least as far as its own and as its
-  floor. Its answer leaves only once the vote is durable.
-* A candidate asks the others, and counts itself, only once its own vote is durable. So what it says about its
-  log survives a crash, and a leadership begins with a durable term (R15).
+  floor. Its reply leaves only once the vote is durable.
+* A candidate requests votes, and counts itself, only once its own vote is durable. So what it reports about
+  its log survives a crash, and a leadership begins with a durable term (R15).
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Election:
             return True
         return state.leader != "" and self._elapsed_ticks < state.config.election_ticks
 
-    def ask(self, pre: bool, transfer: bool = False) -> Vote:
-        """Ask all voters. The caller has already set the role and, unless `pre`, the new term."""
+    def request_votes(self, pre: bool, transfer: bool = False) -> Vote:
+        """Request votes from all voters. The caller has set the role and, unless `pre`, the new term."""
         state = self._state
         last = state.log.last
         self._granted.clear()
@@ -78,7 +78,7 @@ class Election:
         return self.count(state.node_id, True) if pre else Vote.PENDING
 
     def count(self, voter: str, granted: bool) -> Vote:
-        """Count one answer. The election is never won without this node's own vote."""
+        """Count one reply. The election is never won without this node's own vote."""
         state = self._state
         if voter not in self._granted | self._refused:
             (self._granted if granted else self._refused).add(voter)
@@ -87,7 +87,7 @@ class Election:
             return Vote.PENDING
         return result
 
-    def answer(self, candidate: Candidate, request: VoteRequest) -> None:
+    def reply(self, candidate: Candidate, request: VoteRequest) -> None:
         """Give or refuse the vote. The term of a real request is not above this node's term any more."""
         state = self._state
         node_id, storage_id = candidate
@@ -96,7 +96,7 @@ class Election:
         granted = request.term >= state.term and (free or ahead) and self._far_enough(request)
         if request.pre:
             term = request.term if granted else state.term
-            state.answer(node_id, VoteReply(term, granted, True, storage_id))
+            state.reply(node_id, VoteReply(term, granted, True, storage_id))
             return
         if granted:
             state.set_vote(state.term, candidate)

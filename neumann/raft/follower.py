@@ -15,7 +15,7 @@ from neumann.raft.state import State
 
 
 class Follower:
-    """Answers the leader of the current term. `_round_acknowledged` avoids a second early answer in a
+    """Replies to the leader of the current term. `_round_acknowledged` avoids a second early reply in a
     round."""
 
     __slots__ = ("_round_acknowledged", "_state")
@@ -80,7 +80,7 @@ class Follower:
         return False
 
     def _matches(self, leader: str, prev: LogPoint, round_number: int) -> bool:
-        """Whether `prev` is the end of a local frame. If not, this answers the leader."""
+        """Whether `prev` is the end of a local frame. If not, this replies to the leader."""
         state = self._state
         log = state.log
         local = log.end_at(prev.index)
@@ -133,7 +133,7 @@ class Follower:
     def _acknowledge(self, leader: str, matched: LogPoint, round_number: int) -> None:
         """Tell the leader what is durable, or will be.
 
-        The first message of a round gets an answer at once, with what is already durable. So reads, and the
+        The first message of a round gets a reply at once, with what is already durable. So reads, and the
         leader's check for a quorum, do not wait for a disk.
         """
         state = self._state
@@ -151,7 +151,7 @@ class Follower:
     def _refuse(self, leader: str, hint: LogPoint, round_number: int) -> None:
         state = self._state
         reply = AppendReply(state.term, False, hint.index, hint.term, round_number)
-        state.answer(leader, reply)
+        state.reply(leader, reply)
 
 
 def _well_formed(message: Append) -> bool:

@@ -1,7 +1,7 @@
 """The local log as Raft sees it: where each frame ends, without the contents.
 
 A log is a base point (what lies before it was dropped, or was never here) and the frames after it. All
-answers are frame ends, because logs may be compared, cut or continued only there (decisions: The log).
+results are frame ends, because logs may be compared, cut or continued only there (decisions: The log).
 Invariants:
 
 * ends strictly grow, terms never fall, and each frame's parent is the chain value before it;
@@ -31,7 +31,7 @@ class Extent(NamedTuple):
 
 
 class Run(NamedTuple):
-    """Consecutive whole frames after `prev`; `last_index == prev.index` if there are none."""
+    """Consecutive complete frames after `prev`; `last_index == prev.index` if there are none."""
 
     prev: LogPoint
     last_index: int

@@ -1,16 +1,16 @@
 """What a leader knows about one other member: how far it matches, and how much is in flight to it.
 
-    PROBE      the leader does not know where the logs agree: it asks with one message without frames,
+    PROBE      the leader does not know where the logs agree: it probes with one message without frames,
                again at each heartbeat, and sends nothing else
-    REPLICATE  the leader sends frames without waiting for answers, up to the flow limits
+    REPLICATE  the leader sends frames without waiting for replies, up to the flow limits
     SNAPSHOT   the leader's log no longer has what the member needs next: the leader offers a snapshot
 
-The answers may come from another storage than the one that the configuration names: from a member that came
+The replies may come from another storage than the one that the configuration names: from a member that came
 back with an empty disk. The leader serves it like a learner, until it replaces the voter of that name.
 Meanwhile `counts` is False: what it has counts for no majority.
 
 Invariants: match_index < next_index, and both only stand at frame ends. match_index falls only if another
-incarnation answers, because only a restart can lose what was durable (decisions: The log), or if the
+incarnation replies, because only a restart can lose what was durable (decisions: The log), or if the
 member is about to give its state up.
 """
 
@@ -102,12 +102,12 @@ class Progress:
         return True
 
     def configure(self, storage_id: bytes) -> None:
-        """Set the storage id that the configuration names. Answers of another storage do not count."""
+        """Set the storage id that the configuration names. Replies of another storage do not count."""
         self.configured = storage_id
         self.counts = self.incarnation is None or self.incarnation.storage_id == storage_id
 
     def meet(self, incarnation: Incarnation, next_index: int) -> bool:
-        """Take note that an answer came from this incarnation, and forget the match of an earlier one. False
+        """Take note that a reply came from this incarnation, and forget the match of an earlier one. False
         if a later incarnation has already replaced this one, even if this one was never heard before."""
         known = self.incarnation
         if incarnation == known:
@@ -122,7 +122,7 @@ class Progress:
         return True
 
     def forget(self, next_index: int) -> None:
-        """Stop counting everything that was answered so far; another incarnation may answer."""
+        """Stop counting everything that was acknowledged so far; another incarnation may reply."""
         if self.incarnation is not None:
             self._retired.add(self.incarnation)
             self.incarnation = None
@@ -138,7 +138,7 @@ class Progress:
 
 def successor(progress: Mapping[str, Progress], voters: Collection[str]) -> str:
     """The best next leader: the voter with the most complete log, or "" if there is none. Among equals it is
-    the one that answered last, because in an idle cluster another may have died long ago."""
+    the one that replied last, because in an idle cluster another may have died long ago."""
     candidates = {voter: progress[voter] for voter in voters if voter in progress and progress[voter].counts}
     return max(
         candidates, key=lambda v: (candidates[v].match_index, candidates[v].round_acknowledged), default=""

@@ -35,7 +35,7 @@ def reached_by_majority(values: list[int]) -> int:
 
 
 def vote_result(voters: Collection[str], granted: Set[str], refused: Set[str]) -> Vote:
-    """Whether these answers decide an election among `voters`. Answers of others don't count."""
+    """Whether these replies decide an election among `voters`. Replies of others don't count."""
     needed = majority(len(voters))
     yes = sum(voter in granted for voter in voters)
     no = sum(voter in refused for voter in voters)
@@ -52,11 +52,11 @@ def next_promotion(configuration: Configuration, caught_up: Set[str], waited_ms:
     has been caught up; after PARTNER_WAIT_MS a sole voter gets a single new voter.
     """
     voter_count = len(configuration.voters)
-    room = voters_wanted(len(configuration.members) - len(configuration.held)) - voter_count
+    vacancies = voters_wanted(len(configuration.members) - len(configuration.held)) - voter_count
     ready = [n for n in configuration.learners if n in caught_up and n not in configuration.held]
-    if not ready or room <= 0:
+    if not ready or vacancies <= 0:
         return None
     completes_a_pair = voter_count % 2 == 0
-    begins_a_pair = len(ready) >= 2 and room >= 2
+    begins_a_pair = len(ready) >= 2 and vacancies >= 2
     alone = voter_count == 1 and waited_ms >= PARTNER_WAIT_MS
     return ready[0] if completes_a_pair or begins_a_pair or alone else None

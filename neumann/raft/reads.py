@@ -1,8 +1,8 @@
 """ReadIndex (thesis 6.4): which reads wait for which heartbeat round.
 
-A read is linearizable at the commit index with which its round began, once a majority has answered that round
-or a later one: that proves that no other node led when the round was sent. All reads that came since the last
-round share the next one. At most ROUNDS_OUT_MAX rounds with reads are open at a time.
+A read is linearizable at the commit index with which its round began, once a majority has acknowledged that
+round or a later one: that proves that no other node led when the round was sent. All reads that came since
+the last round share the next one. At most ROUNDS_OUT_MAX rounds with reads are open at a time.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Reads:
         self.waiting: list[int] = []
         self._out: deque[tuple[int, int, list[int]]] = deque()
 
-    def ask(self, token: int) -> None:
+    def add(self, token: int) -> None:
         """Add a read that no round covers yet."""
         self.waiting.append(token)
 
@@ -30,14 +30,14 @@ class Reads:
         return bool(self.waiting) and len(self._out) < ROUNDS_OUT_MAX
 
     def begin(self, round_number: int, commit_index: int) -> None:
-        """Begin a round. It answers all waiting reads."""
+        """Begin a round. It covers all waiting reads."""
         assert not self._out or self._out[-1][0] < round_number
         if self.waiting:
             self._out.append((round_number, commit_index, self.waiting))
             self.waiting = []
 
     def confirm(self, round_number: int) -> list[tuple[int, int]]:
-        """A majority answered this round: returns (token, index) of every read that this confirms."""
+        """A majority acknowledged this round: returns (token, index) of every read that this confirms."""
         settled: list[tuple[int, int]] = []
         while self._out and self._out[0][0] <= round_number:
             _, index, tokens = self._out.popleft()

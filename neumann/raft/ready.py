@@ -25,7 +25,7 @@ class Ready(NamedTuple):
     messages_after_sync  send once `vote` and `frames` of this and of all earlier Readys are durable
     commit_index         entries up to here may be applied; never falls
     reads                (token, index): serve the read once `index` is applied
-    lost_reads           tokens that will not be confirmed: answer "unavailable"
+    lost_reads           tokens that will not be confirmed: reply "unavailable"
     need_snapshot        follower: fetch this from the leader, then call `installed`. It comes again with
                          each heartbeat until the log can continue; ignore it while fetching
     role_changed         the role, the term or the known leader changed. A new leader proposes its NOOP

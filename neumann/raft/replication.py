@@ -1,15 +1,15 @@
 """The leader's half of replication. A `Leadership` lives for one term.
 
-* The leader sends frames without waiting for answers, and in parallel with its own disk write. What a
+* The leader sends frames without waiting for replies, and in parallel with its own disk write. What a
   majority has durable is committed if it is of the leader's term, together with all before it (raft paper
   5.4.2).
-* Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and answers repeat the
-  number. A round that a majority answered confirms reads; it is also the contact that check-quorum wants.
+* Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and replies repeat the
+  number. A round that a majority acknowledged confirms reads; it is also the contact that check-quorum wants.
 * The next frames carry the commit index to the followers. If no frames follow, a message of its own does so a
   tick or two later; while frames flow there is no such message.
 * With `config.holds_back`, a majority that has just committed something gets the next frames at once, and the
   other members get them with `send_held` or the next heartbeat. If one of the majority is slow, the others
-  answer before it and replace it. A round for reads spares the others too, if they lack nothing else.
+  reply before it and replace it. A round for reads spares the others too, if they lack nothing else.
 * No input sends anything itself. `flush`, called by `Raft.ready`, sends once for everything since the last
   call, so one message carries many frames and one round serves many reads.
 """
@@ -47,7 +47,7 @@ class Leadership:
         self._commit_due = self._commit_ticked = 0
         self._work = True
         self._last_majority: list[str] = []
-        self._answered_last: list[str] = []
+        self._replied_last: list[str] = []
         self._spared: list[str] = []
         self._is_all_due = False
         self.holds_frames = False
@@ -69,7 +69,7 @@ class Leadership:
             self.progress[node_id].configure(named)
         if self.transferring not in memberships.voters:
             self.transferring = ""
-        self._last_majority, self._answered_last = [], []
+        self._last_majority, self._replied_last = [], []
         self._work = True
 
     def propose(self, frame: Frame) -> None:
@@ -91,7 +91,7 @@ class Leadership:
         return uncommitted or not self.own_term_committed
 
     def tick(self) -> bool:
-        """One tick. False if a majority has not answered within an election timeout."""
+        """One tick. False if a majority has not replied within an election timeout."""
         config = self._state.config
         self._commit_due, self._commit_ticked = self._commit_ticked, self._state.commit_index
         self._heartbeat_ticks += 1
@@ -111,11 +111,11 @@ class Leadership:
         return True
 
     def _has_quorum(self) -> bool:
-        """Whether a majority answered a round that began in this window."""
+        """Whether a majority acknowledged a round that began in this window."""
         return self._state.is_sole_voter or self._majority_of_rounds() >= self._window_round
 
     def on_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
-        """Take an answer of this term: commit entries, confirm reads, or move the sender's progress."""
+        """Take a reply of this term: commit entries, confirm reads, or move the sender's progress."""
         state = self._state
         progress = self.progress.get(sender)
         if progress is None or (self._retired and self._is_retired(incarnation)):
@@ -138,7 +138,6 @@ class Leadership:
             self._work = True
 
     def retire(self, node_id: str, incarnation: Incarnation) -> None:
-        """See Raft.retire."""
         storage_id, start_number = incarnation
         self._retired[storage_id] = max(start_number, self._retired.get(storage_id, 0))
         progress = self.progress.get(node_id)
@@ -198,7 +197,7 @@ class Leadership:
 
     def read(self, token: int) -> None:
         """Add a linearizable read. Its round begins with the next flush."""
-        self._reads.ask(token)
+        self._reads.add(token)
         self._work = True
 
     def abandon(self) -> list[int]:
@@ -264,7 +263,7 @@ class Leadership:
     def _may_spare(self, node_id: str) -> bool:
         """Whether a round for reads can do without this member. One that lacks the commit index may have
         reads of its own that wait for it."""
-        is_needed = not self._answered_last or node_id in self._answered_last
+        is_needed = not self._replied_last or node_id in self._replied_last
         return not is_needed and self.progress[node_id].commit_sent == self._state.commit_index
 
     def _confirm_reads(self) -> None:
@@ -275,12 +274,12 @@ class Leadership:
             if confirmed == self._round:
                 self._spared = []
             if self._state.config.holds_back:
-                self._answered_last = [
+                self._replied_last = [
                     n for n, p in self.progress.items() if p.round_acknowledged >= confirmed
                 ]
 
     def _majority_of_rounds(self) -> int:
-        """The newest round that a majority has answered, this node included."""
+        """The newest round that a majority has acknowledged, this node included."""
         state = self._state
         return quorum.reached_by_majority(
             [
@@ -314,12 +313,12 @@ class Leadership:
         config = state.config
         sent = False
         while progress.next_index <= state.log.last.index:
-            frames_room = config.frames_in_flight_max - progress.frames_in_flight
-            bytes_room = config.bytes_in_flight_max - progress.bytes_in_flight
-            if frames_room <= 0 or bytes_room <= 0:
+            frames_left = config.frames_in_flight_max - progress.frames_in_flight
+            bytes_left = config.bytes_in_flight_max - progress.bytes_in_flight
+            if frames_left <= 0 or bytes_left <= 0:
                 break
             run = state.log.run_after(
-                progress.next_index - 1, min(bytes_room, config.append_bytes_max), frames_room
+                progress.next_index - 1, min(bytes_left, config.append_bytes_max), frames_left
             )
             progress.sent(run.last_index, run.frame_count, run.run_bytes)
             self._send_append(node_id, progress, run.prev, run.last_index)

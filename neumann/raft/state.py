@@ -91,8 +91,8 @@ class State:
         """Send now: nothing in the message has to become durable first."""
         self.outbox.messages.append((receiver, message))
 
-    def answer(self, receiver: str, message: Message) -> None:
-        """Send as soon as the term in the answer is durable."""
+    def reply(self, receiver: str, message: Message) -> None:
+        """Send as soon as the term in the reply is durable."""
         (self.send if self.vote_durable else self.send_after_sync)(receiver, message)
 
     def send_after_sync(self, receiver: str, message: Message) -> None:

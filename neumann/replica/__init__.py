@@ -11,8 +11,10 @@ leader.py      what a leader starts automatically: markers, seals, membership ch
 expiry.py      deletes expired rows; ages.py measures their age
 changes.py     recent changes for watches; watch_history.py keeps them across a restart
 archiving.py   the leader's side of the archive
+snapshots.py   takes and publishes snapshots, and drops old log segments
+scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
+space.py       watches free disk space
 opening.py     opens a data directory and checks it
 responses.py     delivers responses
-
-neumann/replica maintains the replica's files.
+context.py     what the parts share; metrics.py what they count
 """

@@ -12,7 +12,7 @@ _SAMPLE_NS = 200_000_000
 _SAMPLES_MAX = 20_000
 
 
-class Ages:
+class EntryAges:
     """The entries that were applied since the start of this replica."""
 
     def __init__(self) -> None:
@@ -33,5 +33,5 @@ class Ages:
 
     def of(self, index: int, now_ns: int) -> int:
         """How long ago it was applied. For an entry from before the start, how long ago that was."""
-        place = bisect_left(self._last_indexes, index)
-        return now_ns - self._times_ns[place] if place < len(self._times_ns) else 0
+        position = bisect_left(self._last_indexes, index)
+        return now_ns - self._times_ns[position] if position < len(self._times_ns) else 0

@@ -1,4 +1,4 @@
-"""Applies committed frames, in order, on the event loop: they become rows and answers.
+"""Applies committed frames, in order, on the event loop: they become rows and replies.
 
 `ArchiveLag` measures how far the archive is behind the log.
 """
@@ -19,7 +19,7 @@ from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.special import Marker, Pause, Special
 from neumann.machine.apply import apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import apply_special
-from neumann.replica.ages import Ages
+from neumann.replica.ages import EntryAges
 from neumann.replica.changes import RecentChanges
 from neumann.replica.context import Context
 from neumann.replica.proposer import Proposer
@@ -40,7 +40,7 @@ _LAG_SAMPLES_MAX = 100_000
 
 
 class Applier:
-    """Applies committed frames to the replica's state and the store's memtable, and answers clients.
+    """Applies committed frames to the replica's state and the store's memtable, and replies to clients.
 
     It never blocks the event loop. An I/O thread reads the rows that a condition needs if they are not in
     memory, and reads frames back from the log if they no longer are. If the store's flushes are too far
@@ -62,7 +62,7 @@ class Applier:
         self.pause_index = state.applied.index if state.pause is not None else 0
         self.visible_index = state.applied.index
         """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
-        self.ages = Ages()
+        self.ages = EntryAges()
         self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
         self.expiring: list[tuple[int, str, int]] = []
         self.rows_since_snapshot = 0
@@ -184,7 +184,7 @@ class Applier:
                 self.pause_index = header.first_index
             apply_special(self._state, header, entry)
             self.lag.note(header, self._clock.monotonic_ns())
-            self._answer_special(header)
+            self._reply_to_special(header)
             self._context.special_applied(header, entry)
             return True
         waiting = self._proposer.pending.get(header.first_index)
@@ -206,8 +206,8 @@ class Applier:
         """Remember when rows of this leadership expire."""
         raft, now_ns = self._context.raft, self._clock.elapsed_ns()
         if raft.role == "leader" and header.term == raft.term:
-            found = _expiring(header.first_index, commands)
-            self.expiring += [(now_ns + round(s * _SECOND_NS), row, index) for s, row, index in found]
+            expiring = _expiring(header.first_index, commands)
+            self.expiring += [(now_ns + round(s * _SECOND_NS), row, index) for s, row, index in expiring]
 
     def _supports(self, header: FrameHeader, marker: Marker) -> bool:
         """False if the cluster has raised its feature level above this node's. That ends the replica."""
@@ -219,10 +219,10 @@ class Applier:
         return True
 
     def _peek(self, row: str, rows: dict[str, Version | None]) -> bool:
-        found = self._store.peek(row)
-        if found is COLD:
+        peeked = self._store.peek(row)
+        if peeked is COLD:
             return False
-        rows[row] = as_version(found)
+        rows[row] = as_version(peeked)
         return True
 
     def _apply_data(
@@ -249,7 +249,7 @@ class Applier:
         self.unsealed_entries += entries
         self.bytes_since_snapshot += header.body_bytes
         self.rows_since_snapshot += entries
-        waiting = self._proposer.answered(index)
+        waiting = self._proposer.take_pending(index)
         if waiting is None or waiting.term != term:
             return
         outcomes, position = result.outcomes, 0
@@ -257,7 +257,7 @@ class Applier:
             count = len(ids)
             own_outcomes = outcomes and outcomes[position : position + count]
             if result.repeats:
-                _answer_singly(sink, ids, index + position, own_outcomes or (), result.repeats)
+                _reply_singly(sink, ids, index + position, own_outcomes or (), result.repeats)
             else:
                 sink.wrote(ids, index + position, own_outcomes)
             touched[sink] = None
@@ -265,7 +265,7 @@ class Applier:
         self._metrics.proposals["ok"] += position
         self._metrics.put_seconds.observe_ns(self._clock.monotonic_ns() - waiting.created_ns, position)
 
-    def _answer_special(self, header: FrameHeader) -> None:
+    def _reply_to_special(self, header: FrameHeader) -> None:
         entry = self._proposer.pending_specials.pop(header.first_index, None)
         if entry is not None:
             term, future = entry
@@ -298,14 +298,14 @@ class Applier:
     ) -> None:
         self._busy = True
 
-        def done(found: Any, error: BaseException | None) -> None:
+        def done(versions: Any, error: BaseException | None) -> None:
             self._busy = False
             if error is not None:
                 self._context.fail(error)
                 return
             if self._stopped:
                 return
-            rows.update(zip(cold, map(as_version, found), strict=True))
+            rows.update(zip(cold, map(as_version, versions), strict=True))
             touched: dict[Sink, None] = {}
             with self._context.fail_on_error:
                 self._apply_data(frame, commands, rows, touched)
@@ -344,10 +344,10 @@ class Applier:
         self._repair.submit(self._context.io_threads.read, read, done)
 
 
-def _answer_singly(
+def _reply_singly(
     sink: Sink, ids: Sequence[int], first_index: int, outcomes: Sequence[int], repeats: Mapping[int, int]
 ) -> None:
-    """Answer commands of which some are repetitions: these have the index of their first copy."""
+    """Reply to commands of which some are repetitions: these have the index of their first copy."""
     for index, (call_id, outcome) in enumerate(zip(ids, outcomes, strict=True), first_index):
         sink.wrote((call_id,), repeats.get(index, index), (outcome,))
 

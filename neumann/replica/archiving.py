@@ -52,9 +52,7 @@ _log = logging.getLogger(__name__)
 class Protector(Protocol):
     """`[backup] protect` as a replica sees it. The package `protection` implements it."""
 
-    async def upload(self, path: str, name: str) -> None:
-        """See ArchivedLog."""
-        ...
+    async def upload(self, path: str, name: str) -> None: ...
 
     def status(self) -> ProtectionStatus | None:
         """The current status, on a leader with `protect`."""
@@ -131,10 +129,10 @@ class LeaderArchiving:
         now_ns = self._clock.monotonic_ns()
         if now_ns - self._judged_ns >= _GATE_INTERVAL_NS:
             self._judged_ns = now_ns
-            self._refusal = self._judge()
+            self._refusal = self._evaluate()
         return self._refusal
 
-    def _judge(self) -> NeumannError | None:
+    def _evaluate(self) -> NeumannError | None:
         own = self._context.config.wal
         if not self._log.archiving().on or not (own.archive_backlog_bytes_max or own.archive_lag_max_s):
             return None
@@ -336,17 +334,17 @@ class ReplicaLog:
         """Ask all members for the sealed segment with entry `first_index`.
 
         This log may begin after that entry, if the node was installed from a snapshot. A segment from a peer
-        is checked completely. The entry counts as lost only if every voter has answered that it lacks it: a
+        is checked completely. The entry counts as lost only if every voter has replied that it lacks it: a
         silent voter may have it.
 
         Raises Corrupt or Unavailable if a peer has the segment, but it could not be fetched.
         """
         context, io_thread = self._context, self._io_thread
         peers = [m for m in context.raft.configuration.members if m.node_id != context.identity.node_id]
-        answers = await asyncio.gather(*(_ask_for_segment(context, peer, first_index) for peer in peers))
-        silent = [p.node_id for p, a in zip(peers, answers, strict=True) if a is None and p.role == VOTER]
-        found = [(p, *a) for p, a in zip(peers, answers, strict=True) if a]
-        for peer, name, size, begin, end in found:
+        replies = await asyncio.gather(*(_request_segment(context, peer, first_index) for peer in peers))
+        silent = [p.node_id for p, a in zip(peers, replies, strict=True) if a is None and p.role == VOTER]
+        offers = [(p, *a) for p, a in zip(peers, replies, strict=True) if a]
+        for peer, name, size, begin, end in offers:
             if begin <= first_index:
                 path = f"{context.paths.scratch}/{name}"
                 disk = context.env.disk
@@ -356,7 +354,7 @@ class ReplicaLog:
                 return PeerSearch(path, name, end)
         if silent:
             return PeerSearch(silent=tuple(silent))
-        return PeerSearch(gone_through=min([last_index, *(begin - 1 for _, _, _, begin, _ in found)]))
+        return PeerSearch(gone_through=min([last_index, *(begin - 1 for _, _, _, begin, _ in offers)]))
 
     def force_snapshot(self) -> None:
         if self._context.leads and self._context.state.pause is None:
@@ -390,7 +388,7 @@ def _write_tail(context: Context, first_index: int, last_index: int) -> str:
 
 
 def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int) -> list[object]:
-    """Answer a leader that looks for entry `index`: [name, bytes, first index, last index] of the first
+    """Reply to a leader that looks for entry `index`: [name, bytes, first index, last index] of the first
     sealed and committed segment that ends at `index` or later, or [].
 
     Raises WrongHistory for the leader of another cluster or timeline.
@@ -409,17 +407,17 @@ def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]
     return [s for s in context.wal.segments() if s.sealed and after_index < s.last_index <= through]
 
 
-async def _ask_for_segment(
+async def _request_segment(
     context: Context, peer: Member, first: int
 ) -> tuple[str, int, int, int] | tuple[()] | None:
     """(name, bytes, first index, last index) of a segment, () if the peer has none, None if it is silent."""
     own = context.identity
     params: list[object] = [own.cluster_id, str(own.timeline), first]
     try:
-        answer = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
+        reply = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
         return None
-    match answer:
+    match reply:
         case (str() as name, int() as size, int() as begin, int() as end) if names.parse_segment(name) == (
             own.timeline,
             begin,
@@ -427,13 +425,13 @@ async def _ask_for_segment(
             return name, size, begin, end
         case () | []:
             return ()
-    raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {answer!r:.80}")
+    raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {reply!r:.80}")
 
 
 def _check_segment(context: Context, path: str, name: str, end: int) -> None:
     """Raise Corrupt unless the file is the named segment of this log and matches where this log begins."""
-    found, own = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
-    is_own = (found.header.cluster_id, found.header.timeline) == (own.cluster_id, own.timeline)
+    scanned, own = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
+    is_own = (scanned.header.cluster_id, scanned.header.timeline) == (own.cluster_id, own.timeline)
     base = context.wal.base
-    if not is_own or found.last.index != end or (found.last.index == base.index and found.last != base):
+    if not is_own or scanned.last.index != end or (scanned.last.index == base.index and scanned.last != base):
         raise Corrupt(f"{path}: what a peer sent as {name} is not of this log")

@@ -152,9 +152,9 @@ class RecentChanges:
             )
         if after >= self.applied:  # a watcher that has the last page must not displace it from the cache
             return Page([], after)
-        asked = table, prefix, after, self.applied
-        if asked != self._last_read[0]:
-            self._last_read = asked, self._collect(table, prefix, after)
+        request = table, prefix, after, self.applied
+        if request != self._last_read[0]:
+            self._last_read = request, self._collect(table, prefix, after)
         return self._last_read[1]
 
     def _collect(self, table: str, prefix: str, after: int) -> Page:
@@ -163,17 +163,17 @@ class RecentChanges:
             return Page([], self.applied)
         end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
         last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
-        found = [  # HOT: this runs for each frame and each page
+        changes = [  # HOT: this runs for each frame and each page
             change
             for position, index in enumerate(last_indexes, first)
             for change in (known(index) or self._changes_of(position)).get(table, ())
         ]
-        if found and (prefix or found[0].revision <= after):
-            found = [one for one in found if one.revision > after and one.key.startswith(prefix)]
-        return _page(found, last_indexes[-1])
+        if changes and (prefix or changes[0].revision <= after):
+            changes = [one for one in changes if one.revision > after and one.key.startswith(prefix)]
+        return _page(changes, last_indexes[-1])
 
     async def turn(self) -> None:
-        """Wait until the next watcher may have its answer."""
+        """Wait until the next watcher may have its reply."""
         now_s = asyncio.get_running_loop().time()
         earliest_s = now_s - _TURN_S * _TURNS_AT_ONCE
         self._last_turn_s = min(max(earliest_s, self._last_turn_s + _TURN_S), now_s + _TURN_S_MAX)
@@ -214,27 +214,27 @@ class RecentChanges:
         self._looked_through = self.applied
 
     def _changes_of(self, position: int) -> dict[str, list[PackedChange]]:
-        """The changes in one frame, by table. The newest answers are remembered: all watchers want them."""
+        """The changes in one frame, by table. The newest results are remembered: all watchers want them."""
         frame, skipped = self._frames[position]
-        found = self._taken_apart.get(frame.header.last_index)
-        if found is None:
+        changes = self._taken_apart.get(frame.header.last_index)
+        if changes is None:
             written = _Written()
             derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), written)
-            found = {}
+            changes = {}
             for (row, _), version in written.all.items():
                 table, key = split_row_key(row)
-                found.setdefault(table, []).append(PackedChange(key, *version))
-            self._taken_apart[frame.header.last_index] = found
+                changes.setdefault(table, []).append(PackedChange(key, *version))
+            self._taken_apart[frame.header.last_index] = changes
             self._remembered += len(written.all)
             while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
                 self._forget(next(iter(self._taken_apart)))
-        return found
+        return changes
 
     def _forget(self, last_index: int) -> None:
         self._remembered -= sum(map(len, self._taken_apart.pop(last_index, {}).values()))
 
     def _trim(self) -> None:
-        """Forget the oldest frames, many at a time, after those who wait have been told of them."""
+        """Forget the oldest frames, many at a time, after those who wait have been notified of them."""
         self._look()
         count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
         while count < len(self._frames) - 1 and self._bytes > kept_bytes:
@@ -254,18 +254,18 @@ def bytes_in_memory(header: FrameHeader) -> int:
     return header.body_bytes + _FRAME_BYTES
 
 
-def _page(found: list[PackedChange], through: int) -> Page:
-    """As many of these changes as fit in a page, only whole entries."""
-    values = filter(None, map(attrgetter("value"), found))
-    if len(found) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
-        return Page(found, through)
+def _page(changes: list[PackedChange], through: int) -> Page:
+    """As many of these changes as fit in a page, only complete entries."""
+    values = filter(None, map(attrgetter("value"), changes))
+    if len(changes) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
+        return Page(changes, through)
     size = 0
-    for position, change in enumerate(found):
+    for position, change in enumerate(changes):
         is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES
-        if is_full and change.revision > (last := found[position - 1].revision):
-            return Page(found[:position], last)
+        if is_full and change.revision > (last := changes[position - 1].revision):
+            return Page(changes[:position], last)
         size += len(change.value or b"")
-    return Page(found, through)
+    return Page(changes, through)
 
 
 class _Written(dict[str, Version]):

@@ -1,6 +1,6 @@
 """`Context`: what all parts of a replica share, and the replica's interface to its parts.
 
-A part asks questions and reports events here. `Replica` (replica/replica.py) answers and acts. So a part
+A part queries state and reports events here. `Replica` (replica/replica.py) implements both. So a part
 needs no callbacks, and never refers to a part that is created after it. Call everything here on the event
 loop; nothing here waits.
 """
@@ -84,12 +84,12 @@ class Context(ABC):
             return None
         text = f"timeline {self.identity.timeline} has ended, superseded by {ended.successor}: {ended.why}"
         own = self.identity.node_id
-        everybody = sorted(
+        node_ids = sorted(
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
         )
-        others = ", ".join(node_id for node_id in everybody if node_id != own)
+        others = ", ".join(node_id for node_id in node_ids if node_id != own)
         overturn = (
-            f"stop {', '.join(everybody)}; neumann-admin init-cluster --bootstrap --new-timeline on {own}; "
+            f"stop {', '.join(node_ids)}; neumann-admin init-cluster --bootstrap --new-timeline on {own}; "
             f"start {own}" + (f", {others}; neumann-admin rejoin on {others}" if others else "")
         )
         accept = f"neumann-admin rejoin on {own}, which joins the other timeline"

@@ -1,4 +1,4 @@
-"""Makes vote and log durable, and sends answers only after that.
+"""Makes vote and log durable, and sends replies only after that.
 
 `Durability` does steps 3 and 4 of `Replica._handle_ready`. `SyncMarkWriter` records how far the log is
 durable.
@@ -29,13 +29,13 @@ _Callback = Callable[[BaseException | None], None]
 
 
 class Durability:
-    """Writes one replica's log and vote, in the order of the core: vote, truncation, frames, then answers.
+    """Writes one replica's log and vote, in the order of the core: vote, truncation, frames, then replies.
 
     One I/O thread writes. A batch is everything that queued while the I/O thread wrote the batch before
-    (group commit). The answers that promise durability are sent after the batch, in the order in which they
-    were staged. Then the core is told. Before a truncation, the sync mark is lowered (R16). A failed write is
-    final (R9). If the disk has no space for the next segment, the write is repeated until it has, and nothing
-    is acknowledged meanwhile.
+    (group commit). The replies that promise durability are sent after the batch, in the order in which they
+    were staged. Then the core is notified. Before a truncation, the sync mark is lowered (R16). A failed
+    write is final (R9). If the disk has no space for the next segment, the write is repeated until it has,
+    and nothing is acknowledged meanwhile.
 
     The vote record also holds the core's floor. When the log reaches the floor again, the core drops it, but
     the vote is not written for that. So the floor on disk may be too high, but never too low.
@@ -68,7 +68,7 @@ class Durability:
     def stage(
         self, vote: tuple[int, Candidate] | None, after_sync: Sequence[_Addressed], truncations: int
     ) -> None:
-        """Stage a vote, and answers to send when it and the log staged so far are durable. `truncations` is
+        """Stage a vote, and replies to send when it and the log staged so far are durable. `truncations` is
         the core's count for that log."""
         if vote is not None:
             self._vote_staged = vote
@@ -89,8 +89,8 @@ class Durability:
         self._writing = True
         self._began_ns = self._clock.monotonic_ns()
         if batch is not None and batch.lower_to is not None:
-            place = batch.lower_to
-            lowered = SyncMark(place.segment_first, place.offset, *place.point, 0, 0)
+            position = batch.lower_to
+            lowered = SyncMark(position.segment_first, position.offset, *position.point, 0, 0)
 
             def then(error: BaseException | None) -> None:
                 if error is None:
@@ -161,7 +161,7 @@ class Durability:
                 self._context.fail(error)
             elif not self._stopped:
                 self._synced(synced, self._began_ns)
-                # Before the core is told: it may answer again at once, and answers must keep their order.
+                # Before the core is notified: it may reply again at once, and replies must keep their order.
                 if after:
                     self._release(after)
                 self._context.durable(synced, vote, truncations)
@@ -190,8 +190,8 @@ class Durability:
             self._began_ns = self._clock.monotonic_ns()
             self._write_batch(batch, None, [], self._truncations)
 
-    def _release(self, answers: list[_Addressed]) -> None:
-        for node_id, message in answers:
+    def _release(self, replies: list[_Addressed]) -> None:
+        for node_id, message in replies:
             self._peers.send(node_id, message)
 
 
@@ -252,10 +252,10 @@ class SyncMarkWriter:
         if self._timer is not None:
             self._timer.cancel()
 
-    def last(self, place: SyncMark) -> SyncMark:
+    def last(self, position: SyncMark) -> SyncMark:
         """The mark that an orderly stop has to write for this end of the log."""
         manifest = self._wanted
-        return place._replace(
+        return position._replace(
             manifest_index=manifest.manifest_index, manifest_term=manifest.manifest_term, clean=True
         )
 

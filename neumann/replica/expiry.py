@@ -128,7 +128,7 @@ class Expiry:
 
     # --- reading, in an I/O thread ---------------------------------------------------------------
 
-    def _read_table(self, view: View, index: int, found: list[_Due], after: str) -> None:
+    def _read_table(self, view: View, index: int, due_rows: list[_Due], after: str) -> None:
         """Read the records as they were at `index`, page by page, and keep those of the next minutes."""
         term = self._context.raft.term
         start = row_key(EXPIRY_TABLE, after)
@@ -142,13 +142,13 @@ class Expiry:
                 return
             now_ns = self._clock.elapsed_ns()
             dues = (self._due_of(address, version, now_ns) for address, version in rows)
-            found.extend(due for due in dues if due is not None and due.at_ns <= now_ns + _AHEAD_NS)
+            due_rows.extend(due for due in dues if due is not None and due.at_ns <= now_ns + _AHEAD_NS)
             if len(rows) == _PAGE_ROWS:
                 _, _, last = rows[-1][0].partition(command.SEPARATOR)
-                self._read_table(view, index, found, last + "\0")
+                self._read_table(view, index, due_rows, last + "\0")
                 return
             self._is_reading = False
-            self._due = found + [due for due in self._due if due.revision > index]
+            self._due = due_rows + [due for due in self._due if due.revision > index]
             heapq.heapify(self._due)
             self._due_max = 2 * len(self._due) + _REPLACED_MAX
             self._read_at_ns = now_ns + _AHEAD_NS // 2
@@ -188,7 +188,7 @@ class Expiry:
         def read() -> list[Version | None]:
             return [self._context.store.get(each.address) for each in ripe]
 
-        def done(found: list[Version | None], error: BaseException | None) -> None:
+        def done(versions: list[Version | None], error: BaseException | None) -> None:
             if self._context.raft.term != term:
                 return
             if error is not None:
@@ -197,7 +197,7 @@ class Expiry:
                     self._try_again(each)
                 return
             self._is_reading = False
-            for each, version in zip(ripe, found, strict=True):
+            for each, version in zip(ripe, versions, strict=True):
                 record = command.read_expiry_record(version[0]) if version is not None else None
                 if version is not None and version[1] == each.revision and record is not None:
                     self._delete(each, record)
@@ -218,7 +218,7 @@ class Expiry:
         self._proposer.submit(self, (self._next_id,), (command.encode_batch(ops),))
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        """See Sink. A condition that failed means that the row was written again."""
+        """A condition that failed means that the row was written again."""
         for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
             due, had_row = self._sent.pop(each, (None, False))
             if due is None or outcome == Outcome.APPLIED:
@@ -229,7 +229,7 @@ class Expiry:
                 self._delete(due, None)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """See Sink. If this node leads no more, the next leader does it. What names no row is left alone."""
+        """If this node leads no more, the next leader does it. What names no row is left alone."""
         for each in ids:
             due, _ = self._sent.pop(each, (None, False))
             if due is not None and not isinstance(error, BadInput | TooLarge):
@@ -239,10 +239,10 @@ class Expiry:
         heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        """See Sink. It reads nothing that way."""
+        """Expiry submits no reads."""
 
     def flush(self) -> None:
-        """See Sink."""
+        """Nothing is buffered."""
 
 
 def _undone_ns(history: History, written_ns: int) -> int:

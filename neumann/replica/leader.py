@@ -87,7 +87,7 @@ class Duties:
             self._propose_due_marker(ticked)
 
     def is_due(self) -> bool:
-        """Whether `check` would do something now, between two ticks. Each put asks."""
+        """Whether `check` would do something now, between two ticks. Each put calls it."""
         if self._state.ended is not None:
             return not self._marker_index
         return self._marker_index <= self._state.applied.index and self._snapshot_due()
@@ -235,7 +235,7 @@ class Membership:
 
     It makes one change at a time, and only after an entry of its own term is committed (the core's
     `configuration_pending`). It remembers nothing beyond a leadership. Each decision rests on members that
-    have answered this leadership. So a member that gives its state up (node/rejoin.py) counts for nothing
+    have acknowledged this leadership. So a member that gives its state up (node/rejoin.py) counts for nothing
     from then until its next start: it closes first, and asks the leader after that.
 
     **A member that returns with an empty disk.** The configuration still has this voter with the lost
@@ -245,7 +245,7 @@ class Membership:
     - The configuration does not list both. Node ids name members everywhere, from the core to the metrics, so
       two members of one name would not work. It is not needed either: both storages have one address, so only
       one of them can run there.
-    - The core replicates to the storage that answers at the address. Votes and acknowledgements of another
+    - The core replicates to the storage that replies at the address. Votes and acknowledgements of another
       storage than the configured one don't count (`counts` in raft/progress.py). So the new storage is a
       learner without any entry.
     - When the old storage has been silent for SILENT_TIMEOUTS election timeouts, and the new one has caught
@@ -300,7 +300,7 @@ class Membership:
     # --- taking in -------------------------------------------------------------------------------
 
     async def announce(self, node_id: str, storage_id: bytes, address: str) -> dict[str, Any]:
-        """Answer a node without state that wants to join: `accepted` and the term, or the reason in `text`.
+        """Reply to a node without state that wants to join: `accepted` and the term, or the reason in `text`.
 
         If the configuration has to change for it, the change is committed when this returns.
         """
@@ -355,7 +355,7 @@ class Membership:
     # --- replacing -------------------------------------------------------------------------------
 
     def _begin_replacement(self, now_ns: int) -> bool:
-        """Propose the first entry: the storage that answers replaces the silent one."""
+        """Propose the first entry: the storage that replies replaces the silent one."""
         configuration = self._raft.configuration
         for node_id, state in self._peers.successors.items():
             member = configuration.member(node_id)

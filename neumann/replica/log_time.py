@@ -75,10 +75,10 @@ class LogTime:
     def annotate(self, marker: Marker) -> Marker:
         """The marker, which is made now, with how true log time is. What comes later is for the next one."""
         clocks, worst = self._peers.voters_clocks(), self._worst_ns
-        told = marker._replace(clock_ns=self._median_ns(clocks), spread_ns=worst, clocks=len(clocks))
-        self._recorded_error = told.time_is_unreliable(self.next_ns())
+        with_clocks = marker._replace(clock_ns=self._median_ns(clocks), spread_ns=worst, clocks=len(clocks))
+        self._recorded_error = with_clocks.time_is_unreliable(self.next_ns())
         self._worst_ns = 0
-        return told
+        return with_clocks
 
     def _median_ns(self, clocks: list[int]) -> int:
         """The lower of two."""

@@ -1,6 +1,6 @@
 """Opens a data directory that has a vote, and refuses one whose parts don't fit together.
 
-`open_replica` runs in an I/O thread before the node answers anything:
+`open_replica` runs in an I/O thread before the node serves anything:
 
 1. Make both slots of the vote and of the sync mark equal, and count this start durably.
 2. Open the newest manifest and the log after it, and check that they meet.
@@ -163,10 +163,10 @@ def _open_replica(
 
 
 def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
-    found = [("log", "set_aside")] * len(log_loss.losses)
+    events = [("log", "set_aside")] * len(log_loss.losses)
     if recovery.before:
-        found.append(("log", "passed_over"))
-    return (*found, *[("segment", "repaired")] * len(recovery.repaired))
+        events.append(("log", "passed_over"))
+    return (*events, *[("segment", "repaired")] * len(recovery.repaired))
 
 
 def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> None:
@@ -174,7 +174,7 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
 
     That needs a segment to begin right after the snapshot, because the log of a joining node begins with a
     segment. After an install, the log does not tell whether a client requested the snapshot. It is then kept
-    as a requested one, because the answer to that request may name this node.
+    as a requested one, because the reply to that request may name this node.
     """
     point = manifest.point
     if point == wal.base:
@@ -193,13 +193,13 @@ def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) ->
     The directory may also have snapshots that users put there: older, newer, or of other timelines.
     """
     for published in publish.list_published(disk, paths.snapshots):
-        found = published.manifest
+        candidate = published.manifest
         if published.path != f"{paths.snapshots}/{published.id}" or not published.complete:
             continue
-        if found is None or found.history != manifest.history or found.point > manifest.point:
+        if candidate is None or candidate.history != manifest.history or candidate.point > manifest.point:
             continue
-        if wal.end_at(found.point.index) == found.point:
-            return found
+        if wal.end_at(candidate.point.index) == candidate.point:
+            return candidate
     return None
 
 
@@ -345,14 +345,14 @@ def _initial_state(vote: Vote, wal: Log, headers: list[FrameHeader], manifest: M
 def _later_configurations(
     wal: Log, headers: list[FrameHeader], point: LogPoint
 ) -> tuple[tuple[int, Configuration], ...]:
-    found = []
+    configurations = []
     for header in headers:
         if header.kind is Kind.CONFIGURATION and header.first_index > point.index:
             frame = frame_format.decode(wal.read(header.first_index - 1, header.last_index))
             entry = special.decode(frame)
             if isinstance(entry, Configuration):
-                found.append((header.first_index, entry))
-    return tuple(found)
+                configurations.append((header.first_index, entry))
+    return tuple(configurations)
 
 
 class LogLoss:

@@ -1,8 +1,8 @@
 """Sends messages to the other members, and decides which received messages count.
 
-- Requests go out on a connection that this node dialled to the configured address. Answers count only from
+- Requests go out on a connection that this node dialled to the configured address. Replies count only from
   there, and only from the (node id, storage id) that the configuration names.
-- One exception, on a leader: a **successor** is another storage that answers at a member's address after the
+- One exception, on a leader: a **successor** is another storage that replies at a member's address after the
   named one has been silent for long. The core does not count its votes and acknowledgements until
   replica/leader.py has made it the member.
 - Messages of another cluster or timeline are counted, logged once a minute, and dropped (R11).
@@ -143,7 +143,7 @@ class Peers:
         self._context.step(envelope.node_id, envelope.message, incarnation)
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
-        """Take an answer, from the connection that this node dialled to `address`."""
+        """Take a reply, from the connection that this node dialled to `address`."""
         if self._context.has_ended:
             return
         envelope = self._decode(payload, name)
@@ -272,7 +272,7 @@ class Peers:
         )
 
     def without_space(self, free_bytes_min: int) -> dict[str, int]:
-        """The other voters that told of fewer free bytes, and how many these are."""
+        """The other voters that reported fewer free bytes, and how many these are."""
         states, full = self.states, {}
         for voter in self._memberships.voters:
             if (state := states.get(voter)) is not None and state.status.free_bytes < free_bytes_min:

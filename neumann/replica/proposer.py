@@ -4,7 +4,7 @@
 - A frame is created once, for one (index, term), and never taken back (R15).
 - A refused command was not framed. A framed command gets its outcome, or "unknown".
 - A command of a session may be a repetition. If it is refused for any reason, but its first copy is already
-  applied here, the client gets the answer of that first copy.
+  applied here, the client gets the response to that first copy.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _Run = tuple[Sink, Sequence[int], Sequence[bytes]]
 
 
 class Proposer:
-    """The leader's queue of writes. It asks the replica's `write_gate` before it frames client writes.
+    """The leader's queue of writes. It checks the replica's `write_gate` before it frames client writes.
 
     There is no timer: a frame takes what queued while the last one was replicated (group commit).
 
@@ -75,7 +75,7 @@ class Proposer:
     # --- what callers do -------------------------------------------------------------------------
 
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
-        """Queue client commands; each id is answered through its sink exactly once."""
+        """Queue client commands; each id is completed through its sink exactly once."""
         cost, unanswered = _cost(commands), self._unanswered_bytes
         if unanswered and unanswered + cost > self._unanswered_bytes_max:
             text = f"{unanswered} bytes of writes wait already; the limit is {self._unanswered_bytes_max}"
@@ -90,7 +90,7 @@ class Proposer:
 
     def submit_one(self, sink: Sink, call_id: int, raw: bytes) -> None:
         """`submit` for one command. Consecutive small ones of a sink are joined, which makes them cheaper to
-        frame and to answer."""
+        frame and to reply."""
         (ids, raws), queue = self._run, self._queue
         unanswered = self._unanswered_bytes + len(raw) + _COMMAND_BYTES
         if queue and queue[-1][1] is ids and queue[-1][0] is sink and unanswered <= self._run_limit_bytes:
@@ -163,7 +163,7 @@ class Proposer:
             self._schedule()
         return self._flush_scheduled
 
-    def answered(self, first_index: int) -> PendingFrame | None:
+    def take_pending(self, first_index: int) -> PendingFrame | None:
         """The frame that begins at this index is applied. Returns the requests that wait for it, or None if
         another node created it."""
         waiting = self.pending.pop(first_index, None)
@@ -253,14 +253,14 @@ class Proposer:
                 future.set_exception(error)
 
     def _refuse(self, sink: Sink, ids: Sequence[int], raws: Sequence[bytes], error: NeumannError) -> None:
-        """Answer each command with the error, or with its first answer if its session remembers one."""
+        """Reply to each command with the error, or with its first response if its session remembers one."""
         refused = []
         sessions = self._context.state.sessions if self._context.serves else None
         for call_id, raw in zip(ids, raws, strict=True):
             session, serial = command_format.session_of(raw)
-            first_answer = sessions.answer(session, serial) if session and sessions is not None else None
-            if first_answer is not None:
-                index, outcome = first_answer
+            response = sessions.response_to(session, serial) if session and sessions is not None else None
+            if response is not None:
+                index, outcome = response
                 self._metrics.proposals["ok"] += 1
                 sink.wrote((call_id,), index, (outcome,))
             else:

@@ -1,7 +1,7 @@
-"""Linearizable reads on any node, answered from its own store.
+"""Linearizable reads on any node, served from its own store.
 
 A round gives an index at which all reads that wait for it are linearizable (batched ReadIndex, Raft thesis
-6.4). When this node has applied that index, it answers them. On the leader, the core does the round. On
+6.4). When this node has applied that index, it serves them. On the leader, the core does the round. On
 another node, the round is one call to the leader (`request_read_index`).
 """
 
@@ -32,8 +32,8 @@ LEADER_WAIT_S = 5.0
 _RETRY_S = 0.02
 _READ_BYTES = 256
 """Memory that a waiting read takes besides its key."""
-_ANSWER_TIMEOUTS = 2
-"""Wait this many election timeouts for the leader's answer: after that, another node may lead."""
+_REPLY_TIMEOUTS = 2
+"""Wait this many election timeouts for the leader's reply: after that, another node may lead."""
 
 
 class Reader:
@@ -60,7 +60,7 @@ class Reader:
         self._rounds: dict[int, _Round] = {}
         self._confirming = 0
         self._ready: deque[tuple[int, int]] = deque()
-        self._asking: asyncio.Task[None] | None = None
+        self._requesting: asyncio.Task[None] | None = None
         self._ended: NeumannError | None = None
         self._token = 0
         self._scheduled = False
@@ -68,7 +68,7 @@ class Reader:
     # --- what callers do -------------------------------------------------------------------------
 
     def submit(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> None:
-        """Read rows linearizably; each id is answered through its sink exactly once."""
+        """Read rows linearizably; each id is completed through its sink exactly once."""
         if run := self._take(sink, ids, rows):
             self._waiting.runs.append(run)
             self._schedule()
@@ -80,9 +80,9 @@ class Reader:
             sink.flush()
             return
         arrived_ns = self._clock.monotonic_ns()
-        found = self._store.peek_all(rows)
-        if COLD not in found:
-            sink.got(ids, cast("list[Version | None]", found))
+        peeked = self._store.peek_all(rows)
+        if COLD not in peeked:
+            sink.got(ids, cast("list[Version | None]", peeked))
             sink.flush()
         elif run := self._take(sink, ids, rows):
             self._serve_cold(run)
@@ -100,7 +100,7 @@ class Reader:
         The future raises NotLeader if this node does not lead.
         """
         if self._may_confirm():
-            return self._wait(self._waiting.asks)
+            return self._wait(self._waiting.peer_requests)
         refused: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         refused.set_exception(self._not_leader())
         return refused
@@ -108,19 +108,19 @@ class Reader:
     # --- events of the replica -------------------------------------------------------------------
 
     def confirmed(self, reads: Sequence[tuple[int, int]]) -> None:
-        """The rounds of these tokens succeeded: answer their reads when the index is applied."""
+        """The rounds of these tokens succeeded: serve their reads when the index is applied."""
         if self._ended is not None:
             return
         for token, index in reads:
             if token == self._confirming:
                 self._confirming = 0
-            for waiter in self._rounds[token].asks:
+            for waiter in self._rounds[token].peer_requests:
                 _settle(waiter.future, index)
         self._ready.extend(reads)
         self.applied(self._context.state.applied.index)
 
     def applied(self, index: int) -> None:
-        """Answer the reads that waited for this index."""
+        """Serve the reads that waited for this index."""
         while self._ready and self._ready[0][1] <= index:
             token, _ = self._ready.popleft()
             done = self._rounds.pop(token)
@@ -131,7 +131,7 @@ class Reader:
                 self._metrics.get_seconds.observe_ns(now - run.arrived_ns, len(run.ids))
             self._serve(done.runs)
         waiting = self._waiting
-        if waiting.runs or waiting.barriers or waiting.asks:
+        if waiting.runs or waiting.barriers or waiting.peer_requests:
             self._schedule()
 
     def lost(self, tokens: Sequence[int]) -> None:
@@ -147,8 +147,8 @@ class Reader:
     def stop(self, error: NeumannError) -> None:
         """The replica stops. All outstanding and later reads fail with this error."""
         self._ended = error
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._requesting is not None:
+            self._requesting.cancel()
         for token in list(self._rounds):
             self._fail(self._rounds.pop(token), error)
         self._ready.clear()
@@ -197,9 +197,9 @@ class Reader:
                 self._confirming = token = self._begin()
                 self._raft.read_index(token)
                 self._context.pump()
-        elif self._asking is None:
-            self._asking = asyncio.get_running_loop().create_task(self._ask())
-            self._asking.add_done_callback(self._asked)
+        elif self._requesting is None:
+            self._requesting = asyncio.get_running_loop().create_task(self._request_rounds())
+            self._requesting.add_done_callback(self._requests_ended)
 
     def _may_confirm(self) -> bool:
         """Whether this replica leads, and may confirm reads itself."""
@@ -211,10 +211,10 @@ class Reader:
         self._rounds[self._token], self._waiting = self._waiting, _Round()
         return self._token
 
-    async def _ask(self) -> None:
+    async def _request_rounds(self) -> None:
         """Ask the leader, one round after the other, until nothing waits or this node leads."""
         while not self._may_confirm():
-            self._refuse_asks()
+            self._refuse_peer_requests()
             if not self._waiting:
                 return
             token = self._begin()
@@ -229,8 +229,8 @@ class Reader:
             else:
                 self.confirmed([(token, index)])
 
-    def _asked(self, task: asyncio.Task[None]) -> None:
-        self._asking = None
+    def _requests_ended(self, task: asyncio.Task[None]) -> None:
+        self._requesting = None
         if task.cancelled():
             return
         error = task.exception()
@@ -239,10 +239,10 @@ class Reader:
         elif self._waiting:
             self._schedule()
 
-    def _refuse_asks(self) -> None:
+    def _refuse_peer_requests(self) -> None:
         """Refuse the calls of other nodes: they have to find the leader themselves."""
-        asks, self._waiting.asks = self._waiting.asks, []
-        for waiter in asks:
+        peer_requests, self._waiting.peer_requests = self._waiting.peer_requests, []
+        for waiter in peer_requests:
             _settle(waiter.future, self._not_leader())
 
     def _fail_expired(self, error: NeumannError) -> None:
@@ -267,20 +267,20 @@ class Reader:
             self._waiting_bytes -= run.cost
             run.sink.failed(run.ids, error)
             run.sink.flush()
-        for waiter in (*waiting.barriers, *waiting.asks):
+        for waiter in (*waiting.barriers, *waiting.peer_requests):
             _settle(waiter.future, error)
 
-    # --- answers ---------------------------------------------------------------------------------
+    # --- replies ---------------------------------------------------------------------------------
 
     def _serve(self, runs: Sequence[_Run]) -> None:
         touched: dict[Sink, None] = {}
         for run in runs:
-            found = self._store.peek_all(run.rows)
-            if COLD in found:
+            peeked = self._store.peek_all(run.rows)
+            if COLD in peeked:
                 self._serve_cold(run)
             else:
                 self._waiting_bytes -= run.cost
-                run.sink.got(run.ids, cast("list[Version | None]", found))
+                run.sink.got(run.ids, cast("list[Version | None]", peeked))
                 touched[run.sink] = None
         for sink in touched:
             sink.flush()
@@ -288,10 +288,10 @@ class Reader:
     def _serve_cold(self, run: _Run) -> None:
         sink, ids, rows, _, cost = run
 
-        def done(found: Any, error: BaseException | None) -> None:
+        def done(versions: Any, error: BaseException | None) -> None:
             self._waiting_bytes -= cost
             if error is None:
-                sink.got(ids, found)
+                sink.got(ids, versions)
             else:
                 sink.failed(ids, as_error(error))
             sink.flush()
@@ -304,17 +304,17 @@ class Reader:
 async def request_read_index(context: Context) -> int:
     """Ask the leader for an index at which reads are linearizable.
 
-    The leader answers its commit index from when the call came, after a round has confirmed that it
+    The leader returns its commit index from when the call came, after a round has confirmed that it
     still leads. The call names cluster and timeline, because another node may listen at the leader's address
-    now, and must not answer it (R11).
+    now, and must not return it (R11).
 
-    Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no answer
+    Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no reply
     comes.
     """
     address, own = context.leader_elsewhere, context.identity
     if not address:
         raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
-    timeout_s = _ANSWER_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
+    timeout_s = _REPLY_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
     index: Any = await context.env.net.call(
         address, READ_INDEX, [own.cluster_id, str(own.timeline)], timeout_s
     )
@@ -336,25 +336,25 @@ def check_asker(own: Identity, cluster_id: bytes, timeline: str) -> None:
 class _Round:
     """What one round confirms: reads, barriers, and the calls of other nodes."""
 
-    __slots__ = ("asks", "barriers", "runs")
+    __slots__ = ("barriers", "peer_requests", "runs")
 
     def __init__(self) -> None:
         self.runs: list[_Run] = []
         self.barriers: list[_Waiter] = []
-        self.asks: list[_Waiter] = []
+        self.peer_requests: list[_Waiter] = []
 
     def __bool__(self) -> bool:
-        return bool(self.runs or self.barriers or self.asks)
+        return bool(self.runs or self.barriers or self.peer_requests)
 
     def prepend_to(self, later: _Round) -> None:
         """Put these into a later round, before those that came later."""
         later.runs[:0] = self.runs
         later.barriers[:0] = self.barriers
-        later.asks[:0] = self.asks
+        later.peer_requests[:0] = self.peer_requests
 
 
 class _Run(NamedTuple):
-    """Reads that came together from one sink. `cost`: their memory until they are answered, in bytes."""
+    """Reads that came together from one sink. `cost`: their memory until they are served, in bytes."""
 
     sink: Sink
     ids: Sequence[int]

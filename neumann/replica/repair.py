@@ -90,7 +90,7 @@ class Repair:
         return task.result()
 
     async def read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Return what `read` returns. If it finds corruption, repair that and read again, once for each
+        """Return what `read` returns. If it finds corruption, repair that and read again, once per
         file."""
         repaired: set[object] = set()
         while True:
@@ -107,8 +107,8 @@ class Repair:
                 ) from error
 
     def submit(self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback) -> None:
-        """`lane.submit(work, done)`. If `work` finds corruption, repair that and submit again, once for each
-        file.
+        """`io_thread.submit(work, done)`. If `work` finds corruption, repair that and submit again, once
+        for each file.
 
         `done` is called exactly once, even if the repair fails or the node stops.
         """
@@ -172,7 +172,7 @@ class Repair:
     async def _fetch(self, file: _CorruptFile, address: str) -> None:
         """Fetch and check a copy from this peer, and replace the file with it.
 
-        First it asks for one byte, with a short timeout: a read, a flush or an apply may wait for this
+        First it requests one byte, with a short timeout: a read, a flush or an apply may wait for this
         repair, so an unreachable peer must not delay it for long.
         """
         disk, directory = self._env.disk, f"{self._paths.scratch}/repair"
@@ -206,7 +206,7 @@ class Repair:
             publish.relink(self._env.disk, self._paths, name)
             self._reopen(digest)
 
-    async def found_intact(self, path: str) -> None:
+    async def note_intact(self, path: str) -> None:
         """The scrub has verified this file. If it was corrupt before, an operator may have replaced it."""
         if path in self.unrepaired:
             await self._io_thread.run(partial(self._use_new_file, path))
@@ -254,8 +254,8 @@ class ReplicaRepair(Repair):
 
 
 class RepairResult(Enum):
-    """Result of a repair. NOT_FOUND: every other member answered that it does not have the file. LATER: some
-    member has not answered, or its copy could not be used."""
+    """Result of a repair. NOT_FOUND: every other member replied that it does not have the file. LATER: some
+    member has not replied, or its copy could not be used."""
 
     REPAIRED = 0
     LATER = 1

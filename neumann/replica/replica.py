@@ -6,8 +6,8 @@ Writes go through `Replica._handle_ready`, which keeps the order of durability:
     2. Send messages at the same time, so that the followers' disks work in parallel with the leader's.
     3. Make it durable in one I/O thread: the vote in both slots, then the log, with one fdatasync for all
        that queued.
-    4. Only then send the answers that promise durability, in order, and tell the core.
-    5. Apply committed frames and answer clients.
+    4. Only then send the replies that promise durability, in order, and tell the core.
+    5. Apply committed frames and reply to clients.
 
 Steps 3 and 4 are in durability.py. `Replica.write_now` does the same for one command when there are no other
 members. A failed write is final (R9): `fail` ends the replica, and it acknowledges nothing after that.
@@ -220,7 +220,6 @@ class Replica(Context):
             self._owner.needs_snapshot(self.raft.leader, ready.need_snapshot)
 
     def durable(self, synced: Synced | None, vote: tuple[int, Candidate] | None, truncations: int) -> None:
-        """See Context."""
         try:
             if vote is not None:
                 self.raft.vote_persisted(*vote)
@@ -307,9 +306,9 @@ class Replica(Context):
         """Only if nothing failed and no batch is being written: otherwise the end of the log is unknown."""
         if self.failure is None and self.durability.batch is None:
             synced = self.wal.synced
-            place = SyncMark(synced.segment_first, synced.offset, *synced.point, 0, 0)
+            position = SyncMark(synced.segment_first, synced.offset, *synced.point, 0, 0)
             _, mark_file = self._files
-            await self.io_threads.wal.run(partial(mark_file.write, self.sync_mark.last(place)))
+            await self.io_threads.wal.run(partial(mark_file.write, self.sync_mark.last(position)))
             token = self.env.entropy.token(8)
             try:
                 await self.io_threads.wal.run(partial(pair.renew, self.env.disk, self.paths, token))
@@ -318,7 +317,7 @@ class Replica(Context):
                     raise
 
     def fail(self, error: BaseException) -> None:
-        """See Context. The node reports the first failure."""
+        """The node reports the first failure."""
         if self.failure is not None or self.has_ended:
             return
         text = f"the node stops: {error}"
@@ -367,7 +366,7 @@ class Replica(Context):
     # --- events ----------------------------------------------------------------------------------
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
-        """See Context. An error in the core ends the replica; otherwise the network layer would only drop the
+        """An error in the core ends the replica; otherwise the network layer would only drop the
         connection."""
         try:
             self.raft.step(sender, message, incarnation)
@@ -377,7 +376,7 @@ class Replica(Context):
         self.pump()
 
     def disk_full(self, error: DiskFull) -> None:
-        """See Context. A leader steps down: it created frames that it can't write (R15)."""
+        """A leader steps down: it created frames that it can't write (R15)."""
         self.space.refusal = error
         if self.raft.role == "leader":
             log.error("%s", error)
@@ -403,7 +402,6 @@ class Replica(Context):
         self.changed()
 
     def special_applied(self, header: FrameHeader, entry: Special | None) -> None:
-        """See Context."""
         if isinstance(entry, Marker):
             if entry.snapshot:
                 self.applier.rows_since_snapshot = self.applier.bytes_since_snapshot = 0
@@ -424,19 +422,17 @@ class Replica(Context):
             self.changed()
 
     def applied(self, index: int) -> None:
-        """See Context."""
         self.raft.applied(index)
         self.reader.applied(index)
         if self.raft.role == "leader" and self.duties.is_due() and self.leads:
             self.duties.check()
 
     def flushed(self) -> None:
-        """See Context."""
         self.applier.wake()
         self.proposer.wake()
 
     def snapshot_done(self, manifest: Manifest) -> None:
-        """See Context. The log before the snapshot may be dropped now."""
+        """The log before the snapshot may be dropped now."""
         self.sync_mark.manifest(manifest.point.index, manifest.point.term)
         if self.snapshots.published_index == manifest.point.index:
             self.raft.snapshot_published(manifest.point)
@@ -444,11 +440,10 @@ class Replica(Context):
         self.changed()
 
     def changed(self) -> None:
-        """See Context."""
         self._owner.replica_changed()
 
     def diverged(self, text: str) -> None:
-        """See Context. A file under raft/ records it, so that later starts neither serve nor vote. `rejoin`
+        """A file under raft/ records it, so that later starts neither serve nor vote. `rejoin`
         moves it aside with all of raft/."""
         self.metrics.divergence += 1
         data = node_files.encode_diverged(Diverged(text, self.env.clock.wall_ns()))
@@ -474,7 +469,6 @@ class Replica(Context):
 
     @property
     def serves(self) -> bool:
-        """See Context."""
         return self._owner.guard.serves
 
     @property
@@ -487,12 +481,11 @@ class Replica(Context):
 
     @property
     def leads(self) -> bool:
-        """See Context."""
         return self.is_settled and not self.raft.transferring and self.serves
 
     @property
     def has_stalled(self) -> bool:
-        """See Context. A node without peers cannot be replaced while it is stalled."""
+        """A node without peers cannot be replaced while it is stalled."""
         if self.state.feature_level < FENCING_LEVEL or not self.config.node.peers:
             return False
         return self._has_missed_ticks
@@ -508,7 +501,6 @@ class Replica(Context):
         return log.base.index >= point.index or log.end_at(point.index) == point
 
     def write_gate(self) -> NeumannError | None:
-        """See Context."""
         if self.state.ended is not None:
             return self.timeline_error()
         if not self._owner.guard.serves:
@@ -522,11 +514,9 @@ class Replica(Context):
         return full or (self.archiving.gate() if is_bounded else None)
 
     def silent_ns(self, node_id: str) -> int:
-        """See Context."""
         return self.peers.silent_ns(node_id)
 
     def status(self) -> Status:
-        """See Context."""
         index, digest = self.snapshots.newest
         return Status(
             self.durability.vote.start_number,
@@ -621,7 +611,7 @@ class ReplicaOwner(Protocol):
 
     @property
     def guard(self) -> Guard:
-        """Whether this replica may serve. An attribute, because every put asks."""
+        """Whether this replica may serve. An attribute, because every put reads it."""
         ...
 
     def not_serving(self) -> NeumannError:

@@ -1,4 +1,4 @@
-"""`Sink`: where the answers to requests go. `end_all`: close several things, whatever fails."""
+"""`Sink`: where the replies to requests go. `end_all`: close several things, whatever fails."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ End = Callable[[], Awaitable[object] | None]
 
 
 class Sink(Protocol):
-    """Takes the answers of many requests at once, on the event loop. It gets each id exactly once.
+    """Takes the replies of many requests at once, on the event loop. It gets each id exactly once.
 
     The RPC server has one for each connection, so a request needs no future and no task. That matters for
     speed.
@@ -37,7 +37,7 @@ class Sink(Protocol):
         ...
 
     def flush(self) -> None:
-        """Send the collected answers: no more follow for now."""
+        """Send the collected replies: no more follow for now."""
         ...
 
 
@@ -65,9 +65,9 @@ class FutureSink:
         """It collects nothing."""
 
 
-def as_version(found: Version | None) -> Version | None:
+def as_version(peeked: Version | None) -> Version | None:
     """The row, or None if it is a tombstone."""
-    return found if found is not None and found[0] is not None else None
+    return peeked if peeked is not None and peeked[0] is not None else None
 
 
 async def end_all(*ends: End, failed: BaseException | None = None) -> None:

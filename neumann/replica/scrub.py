@@ -53,7 +53,7 @@ class Scrub:
     def __init__(
         self, context: Context, repair: ReplicaRepair, corrupt_files: CorruptFiles, *, is_urgent: bool
     ) -> None:
-        self.progress = Progress()
+        self.progress = ScrubProgress()
         self._context = context
         self._disk = context.env.disk
         self._io_thread = context.env.io_thread("scrub")
@@ -101,10 +101,10 @@ class Scrub:
             self._request.set()
 
     def _begin(self) -> None:
-        self.progress = Progress(running=True, begun_ns=self._context.env.clock.wall_ns())
+        self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
 
     def describe(self) -> dict[str, Any]:
-        """The answer to GET /admin/verify."""
+        """The reply to GET /admin/verify."""
         now, last_ns = self.progress, self._metrics.scrub_last_success_ns
         scope = {kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()}
         return {
@@ -115,7 +115,7 @@ class Scrub:
             "expected_bytes": now.expected_bytes,
             "scope": scope,
             "not_read": list(now.not_read),
-            "damaged": now.found,
+            "damaged": now.corrupt_count,
             "unrepaired": now.unrepaired,
             "damage": list(now.corruption),
             "bytes_per_s": self._bytes_per_s(),
@@ -124,8 +124,8 @@ class Scrub:
 
     async def _run(self) -> None:
         while True:
-            is_asked = await self._wait()
-            if not is_asked and self._wait_s and not self._bytes_per_s():
+            is_requested = await self._wait()
+            if not is_requested and self._wait_s and not self._bytes_per_s():
                 continue
             try:
                 await self._pass()
@@ -149,9 +149,9 @@ class Scrub:
                     await self._request.wait()
         finally:
             self._timeout = None
-        is_asked = self._request.is_set()
+        is_requested = self._request.is_set()
         self._request.clear()
-        return is_asked
+        return is_requested
 
     def _hurry(self) -> None:
         """A repair has failed between two passes: start the next one soon."""
@@ -223,13 +223,13 @@ class Scrub:
 
     def _missing(self, manifest: str) -> list[str]:
         try:
-            found = manifest_format.decode(read_file(self._disk, manifest), manifest)
+            decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
         except (OSError, Corrupt, FormatTooNew):
             return []  # reported when the manifest itself was read
-        if found.history != self._context.store.manifest.history:
+        if decoded.history != self._context.store.manifest.history:
             return []  # a user put it there
         directory = posixpath.dirname(manifest)
-        paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in found.tables]
+        paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in decoded.tables]
         return [path for path in paths if not self._disk.exists(path)]
 
     def _is_at_rest(self, directory: str) -> bool:
@@ -271,7 +271,7 @@ class Scrub:
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
             await self._read(read, scope)
-            await self._repair.found_intact(path)
+            await self._repair.note_intact(path)
         except FileNotFoundError:
             return
         except OSError as error:
@@ -295,7 +295,7 @@ class Scrub:
         self._record(corruption, path, outcome)
 
     def _record(self, corruption: Corrupt, path: str, outcome: str) -> None:
-        self.progress.found += 1
+        self.progress.corrupt_count += 1
         self.progress.unrepaired += outcome == "unrepaired"
         if len(self.progress.corruption) < _LISTED_MAX:
             self.progress.corruption.append(
@@ -397,11 +397,11 @@ def _unreadable(path: str, error: OSError) -> Corrupt:
 
 
 @dataclass(slots=True)
-class Progress:
+class ScrubProgress:
     """The running pass, or the last one.
 
-    `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `found` counts
-    corrupt files, and `unrepaired` those that are still corrupt. `corruption` describes the first of them.
+    `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `corrupt_count`
+    counts corrupt files, `unrepaired` those that are still corrupt. `corruption` describes the first of them.
     """
 
     running: bool = False
@@ -409,7 +409,7 @@ class Progress:
     expected_bytes: int = 0
     scope: dict[str, list[int]] = field(default_factory=dict)
     not_read: list[str] = field(default_factory=list)
-    found: int = 0
+    corrupt_count: int = 0
     unrepaired: int = 0
     corruption: list[dict[str, object]] = field(default_factory=list)
 
@@ -480,7 +480,7 @@ class CorruptFiles:
 
 
 def _may_be_of(history: History, disk: Disk, directory: str) -> bool:
-    """Whether a snapshot is of this history. True too if its manifest is corrupt and gives no answer."""
+    """Whether a snapshot is of this history. True too if its manifest is corrupt and cannot show that."""
     try:
         return read_manifest(disk, f"{directory}/{names.MANIFEST}").history == history
     except Corrupt:

@@ -140,7 +140,7 @@ MUTATIONS = (
     Mutation(
         "a refused pre-vote repeats the term that was asked for",
         ELECTING,
-        "Election.answer",
+        "Election.reply",
         "term = request.term if granted else state.term",
         "term = request.term",
         (23,),
@@ -207,7 +207,7 @@ MUTATIONS = (
         "a repeated command is a new one",
         "neumann.machine.sessions",
         "Sessions.recall",
-        "if answer is not None:",
+        "if response is not None:",
         "if False:",
         (32,),
         ("machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_is_answered_the_same",),
@@ -224,7 +224,7 @@ MUTATIONS = (
     Mutation(
         "a vote binds to a node id alone",
         ELECTING,
-        "Election.answer",
+        "Election.reply",
         "free = state.voted_for == candidate or (",
         "free = state.voted_for.node_id == candidate.node_id or (",
         (33,),

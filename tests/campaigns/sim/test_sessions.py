@@ -79,11 +79,11 @@ def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_an_answer_in_a_pause_that_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer from the leader's table, given instead of a refusal, is compared like every other answer."""
-    answer = Sessions.answer
+    response_to = Sessions.response_to
 
     def another(self: Sessions, session_id: int, serial: int) -> Any:
-        known = answer(self, session_id, serial)
+        known = response_to(self, session_id, serial)
         return known and (known[0] - 1, known[1])
 
-    monkeypatch.setattr(Sessions, "answer", another)
+    monkeypatch.setattr(Sessions, "response_to", another)
     assert isinstance(found("full-disk"), Violation)

@@ -19,7 +19,7 @@ from neumann.node.node import Node
 from neumann.raft.follower import Follower
 from neumann.raft.state import State
 from neumann.replica import proposer
-from neumann.replica.ages import Ages
+from neumann.replica.ages import EntryAges
 from neumann.store import jobs
 from tests.campaigns.sim import scenario
 from tests.campaigns.sim.checkers.violation import Violation
@@ -66,7 +66,7 @@ def test_reads_that_nobody_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # locks held at the end
 def test_time_that_passes_too_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new leader takes rows for older than they are."""
-    monkeypatch.setattr(Ages, "of", lambda self, index, now_ns: now_ns)
+    monkeypatch.setattr(EntryAges, "of", lambda self, index, now_ns: now_ns)
     assert "expired after" in str(found("crash"))
 
 
