@@ -23,6 +23,7 @@ from neumann.format.node_files import Identity
 from neumann.format.special import Special
 from neumann.machine.state import MachineState
 from neumann.raft import Raft
+from neumann.remedy import admin_command
 from neumann.replica.metrics import Metrics
 from neumann.store.store import LsmTree
 from neumann.wal import Log, Synced
@@ -88,10 +89,10 @@ class Context(ABC):
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
         )
         others = ", ".join(node_id for node_id in node_ids if node_id != own)
-        overturn = (
-            f"stop {', '.join(node_ids)}; neumann-admin init-cluster --bootstrap --new-timeline on {own}; "
-            f"start {own}" + (f", {others}; neumann-admin rejoin on {others}" if others else "")
-        )
+        bootstrap = admin_command("init-cluster", "--bootstrap", "--new-timeline")
+        overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
+        if others:
+            overturn += f", {others}; neumann-admin rejoin on {others}"
         accept = f"neumann-admin rejoin on {own}, which joins the other timeline"
         return Unavailable(text, remedy=f"to accept it: {accept}; to overturn it: {overturn}")
 

@@ -11,6 +11,7 @@ from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.limits import FEATURE_LEVEL, PAUSE_MAX_S
 from neumann.format.special import Marker, Pause, Publish, Resume
 from neumann.raft.quorum import majority, next_promotion
+from neumann.remedy import admin_command
 from neumann.replica.applier import Applier
 from neumann.replica.context import Context
 from neumann.replica.peers import Peers, PeerState
@@ -329,7 +330,7 @@ class Membership:
     ) -> tuple[str, str]:
         """Why this node may not join, and what to do; ("", "") if it may."""
         here = f"on {self._raft.node_id}"
-        again = f"neumann-admin member-add {node_id}={address} {here}"
+        again = f"{admin_command('member-add', f'{node_id}={address}')} {here}"
         if node_id in self._raft.configuration.removed:
             return f"{node_id} was removed by an operator", again
         configured = self._config.node.peers.get(node_id)
@@ -338,7 +339,7 @@ class Membership:
             return ("", "") if listed else (f"the leader's `peers` have no {node_id} at {address}", again)
         if known.address != address and not (known.role == LEARNER and configured == address):
             text = f"{node_id} is a member at {known.address}, and this node is at {address}"
-            return text, f"neumann-admin member-remove {node_id} {here}; {again}"
+            return text, f"{admin_command('member-remove', node_id)} {here}; {again}"
         if known.role == VOTER and known.storage_id != storage_id and not self._peers.is_silent(node_id):
             return (
                 f"{node_id} is a voter with the storage {known.storage_id.hex()}, heard "

@@ -41,9 +41,9 @@ from neumann.wal import Expected, Log, LogFiles, Loss, Recovery, ShortOfManifest
 
 log = logging.getLogger(__name__)
 
-_WAL_REPLAY = (
-    "nothing was changed; this is the only voter, so no peer can supply it: restore it with neumann-admin "
-    "wal-replay from the archive"
+_RESTORE_REMEDY = (
+    "nothing was changed; this is the only voter, so no peer can supply it: run neumann-admin restore "
+    "to restore it from the archive"
 )
 
 
@@ -397,7 +397,7 @@ class LogLoss:
     def __call__(self, loss: Loss) -> None:
         """Raises Corrupt for a sole voter, and changes nothing then."""
         if self._voters(loss) == (self._node_id,):
-            raise Corrupt(loss.text, remedy=_WAL_REPLAY)
+            raise Corrupt(loss.text, remedy=_RESTORE_REMEDY)
         self.vote = raise_floor(self.vote, self.mark, loss.tail)
         self._vote_file.write(self.vote)
         end = loss.end

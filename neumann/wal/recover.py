@@ -68,7 +68,7 @@ class ShortOfManifest(Corrupt):
 
 REMEDY = (
     "nothing was changed; let this node rejoin (neumann-admin rejoin), or, if it is the only voter, restore "
-    "it (neumann-admin wal-replay)"
+    "it (neumann-admin restore)"
 )
 
 

@@ -131,7 +131,7 @@ async def test_a_sole_voter_with_damage_above_its_manifest_refuses_and_changes_n
     corrupt = path.read_bytes()
     with pytest.raises(Corrupt, match="once durable") as failure:
         await start(config)
-    assert "wal-replay" in failure.value.remedy and path.read_bytes() == corrupt
+    assert "neumann-admin restore" in failure.value.remedy and path.read_bytes() == corrupt
 
 
 async def test_a_sole_voter_with_damage_below_its_manifest_goes_on(tmp_path: Path) -> None:

@@ -100,7 +100,7 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
         world.finish_checks()
 
 
-def test_a_sole_voter_refuses_and_names_wal_replay() -> None:
+def test_a_sole_voter_refuses_and_names_the_restore_command() -> None:
     world = make(Witness, "alone", 3)
 
     async def script() -> None:
@@ -115,7 +115,7 @@ def test_a_sole_voter_refuses_and_names_wal_replay() -> None:
         before = log_of(machine)
         with pytest.raises(Corrupt, match="can't be resumed") as refused:
             await world.start(machine)
-        assert "wal-replay" in refused.value.remedy
+        assert "neumann-admin restore" in refused.value.remedy
         assert log_of(machine) == before
 
     with world:
