@@ -114,10 +114,6 @@ class Raft:
         """The index of the entry that brought `configuration`."""
         return self._state.memberships.index
 
-    def configuration_at(self, index: int) -> Configuration:
-        """The configuration in force at `index`, which is not before the log's base."""
-        return self._state.memberships.at(index)
-
     @property
     def configuration_pending(self) -> bool:
         """Whether no configuration can be proposed now, because one is pending or this node does not lead."""
@@ -316,11 +312,6 @@ class Raft:
         if self._leadership is not None:
             self._leadership.abdicate()
             self._follow(self._state.term, "", reason)
-
-    def report_unreachable(self, node_id: str) -> None:
-        """Messages to this member were lost."""
-        if self._leadership is not None:
-            self._leadership.unreachable(node_id)
 
     def diverge(self, reason: str) -> None:
         """The embedder found that this node's data differs from the others' (R5): stop permanently."""

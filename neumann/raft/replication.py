@@ -188,13 +188,6 @@ class Leadership:
             if state.config.holds_back:
                 self._last_majority = [v for v, at in zip(voters, reached, strict=True) if at >= index]
 
-    def unreachable(self, node_id: str) -> None:
-        """Messages in flight to this member may be lost."""
-        progress = self.progress.get(node_id)
-        if progress is not None and progress.mode is Mode.REPLICATE:
-            progress.probe(progress.match_index + 1)
-            progress.probe_due = False
-
     def read(self, token: int) -> None:
         """Add a linearizable read. Its round begins with the next flush."""
         self._reads.add(token)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import hashlib
 import posixpath
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
-from itertools import accumulate, islice, repeat
+from collections.abc import Iterable
+from itertools import accumulate, repeat
 from operator import add
 
 from neumann.env import Disk
@@ -18,10 +18,9 @@ from neumann.format import names
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.manifest import TableRef
-from neumann.format.table import FILTER_BLOCKS, NO_ROWS, ROW_WEIGHT, Columns, Index, Version
+from neumann.format.table import FILTER_BLOCKS, NO_ROWS, ROW_WEIGHT, Columns, Index
 
 _WRITE_BYTES = 512 * 1024
-_ROWS_AT_ONCE = 4096
 
 
 class TableWriter:
@@ -134,17 +133,3 @@ def write_runs(
         return writer.finish()
     finally:
         writer.close()
-
-
-def write_table(
-    disk: Disk, directory: str, rows: Iterable[tuple[str, Version]], block_bytes: int, label: str = "table"
-) -> TableRef | None:
-    """The same for single rows, in the order of their addresses."""
-    return write_runs(disk, directory, _runs(rows), block_bytes, label)
-
-
-def _runs(rows: Iterable[tuple[str, Version]]) -> Iterator[Columns]:
-    remaining = iter(rows)
-    while part := list(islice(remaining, _ROWS_AT_ONCE)):
-        keys, versions = zip(*part, strict=True)
-        yield Columns(keys, *zip(*versions, strict=True))

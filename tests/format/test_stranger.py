@@ -20,10 +20,10 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, Resume, Special
 from neumann.store.manifests import write_manifest
-from neumann.store.table_writer import write_table
 from neumann.wal import Log, LogFiles
 from tests.format import stranger
 from tests.support.rows import Rows, in_order, live, manifest_of, some_rows
+from tests.support.tables import write_table
 from tests.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE
 
 COMMANDS = [

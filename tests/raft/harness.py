@@ -18,7 +18,7 @@ from neumann.format import special
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import NO_CANDIDATE, Configuration, Incarnation
 from neumann.format.message import Append, Message, SnapshotOffer, VoteReply, VoteRequest
-from neumann.raft import FrameLog, InitialState, Raft, RaftConfig, Random, Ready
+from neumann.raft import FrameLog, InitialState, Mode, Raft, RaftConfig, Random, Ready
 from tests.raft.checker import Checker
 from tests.raft.disk import BASE, Disk, Snapshot, members, storage_of
 
@@ -259,7 +259,7 @@ class World:
         point = durable[-1]
         index = point.index
         assert core.log.end_at(index) == point, "what is applied is never cut"
-        node.disk.snapshot = Snapshot(point, core.configuration_at(index))
+        node.disk.snapshot = Snapshot(point, configuration_at(core, index))
         self._input(name, lambda core: core.snapshot_published(point))
         if compact:
             node.disk.base = point
@@ -420,3 +420,16 @@ def _tell_durable(core: Raft, ready: Ready) -> None:
     if ready.frames:
         end = ready.frames[-1].header.end
         core.persisted(end.index, end.term, ready.truncations)
+
+
+def configuration_at(core: Raft, index: int) -> Configuration:
+    """The configuration in force at `index`, which is not before the log's base."""
+    return core._state.memberships.at(index)
+
+
+def report_unreachable(core: Raft, node_id: str) -> None:
+    """Make a leader probe this member, as etcd's ReportUnreachable does: messages in flight may be lost."""
+    progress = core.progress.get(node_id)
+    if progress is not None and progress.mode is Mode.REPLICATE:
+        progress.probe(progress.match_index + 1)
+        progress.probe_due = False

@@ -6,7 +6,7 @@ import pytest
 
 from neumann.format.ids import LEARNER, VOTER, Configuration
 from tests.raft.disk import members
-from tests.raft.harness import ELECTION_TICKS, World
+from tests.raft.harness import ELECTION_TICKS, World, report_unreachable
 
 SEEDS_PER_TEST = 8
 STEPS = 600
@@ -57,7 +57,7 @@ def _lead(world: World, name: str) -> None:
         world.change(name, lambda core: core.send_held())
     elif core.progress:
         lost = world.random.choice(sorted(core.progress))
-        world.change(name, lambda core: core.report_unreachable(lost))
+        world.change(name, lambda core: report_unreachable(core, lost))
 
 
 def _disturb(world: World) -> None:

@@ -10,7 +10,7 @@ from neumann.format.message import Append, AppendReply
 from neumann.raft import InitialState, Mode, RaftConfig
 from tests.raft.build import Core, frames, log_of, make_durable, take, vote_reply
 from tests.raft.disk import BASE, candidate, members, storage_of
-from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World
+from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World, report_unreachable
 
 FRAME_BYTES = frames((1, 1))[0].header.frame_bytes
 
@@ -206,7 +206,7 @@ def test_an_unreachable_or_new_member_has_nothing_in_flight() -> None:
     core = _leader(frames_in_flight_max=2)
     made = _propose(core, 6)
     assert _sent(core) == [(1, 2)]
-    core.report_unreachable("a")
+    report_unreachable(core, "a")
     assert (core.progress["a"].frames_in_flight, core.progress["a"].bytes_in_flight) == (0, 0)
     _ok(core, made[1].header.end)
     assert _sent(core) == [(3, 4)], "an answer shows that it is there"

@@ -8,7 +8,7 @@ from neumann.format import special
 from neumann.format.ids import LEARNER
 from neumann.raft import quorum
 from tests.raft.disk import members
-from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World
+from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World, configuration_at
 
 
 def test_a_configuration_is_in_force_from_its_append_on_leader_and_follower() -> None:
@@ -198,7 +198,7 @@ def test_a_snapshot_brings_its_configuration_and_the_log_the_later_ones() -> Non
     world.snapshot("a")
     world.propose_special("a", members("abcd"))
     world.settle()
-    assert world["a"].configuration_at(world["a"].log.base.index) == members("abc", "d")
+    assert configuration_at(world["a"], world["a"].log.base.index) == members("abc", "d")
     world.crash("a")
     world.start("a")
     assert world["a"].configuration == members("abcd")

@@ -10,7 +10,7 @@ from neumann.format.message import Append, AppendReply, SnapshotOffer
 from neumann.raft import Mode, Raft
 from tests.raft.build import Core, core_with, frames, make_durable, take, vote_reply
 from tests.raft.disk import BASE, storage_of
-from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World
+from tests.raft.harness import ELECTION_TICKS, HEARTBEAT_TICKS, World, report_unreachable
 
 
 def _leader(made: list[Frame], term: int | None = None) -> Core:
@@ -228,7 +228,7 @@ def test_an_unreachable_member_is_asked_only_once_a_heartbeat() -> None:
     _ok(core, "a", BASE)
     _propose(core)
     assert len(_sent(core, "a")) == 1
-    core.report_unreachable("a")
+    report_unreachable(core, "a")
     _propose(core)
     assert _sent(core, "a") == []
     for _ in range(HEARTBEAT_TICKS):

@@ -22,8 +22,8 @@ from neumann.restore.adopt import empty_base
 from neumann.snapshot import publish as publishing
 from neumann.snapshot.publish import audit, list_published, newest_complete, open_published, publish
 from neumann.snapshot.verify import open_view, verify_snapshot
-from neumann.store.table_writer import write_table
 from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.support.tables import write_table
 
 DISK = RealDisk()
 

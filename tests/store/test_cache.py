@@ -10,8 +10,8 @@ from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.store.cache import RowCache
 from neumann.store.store import COLD, LsmTree
-from neumann.store.table_writer import write_table
 from tests.support.rows import Rows, in_order, manifest_of
+from tests.support.tables import write_table
 
 DISK = RealDisk()
 ROW, OTHER = "t\0a", "t\0b"

@@ -13,8 +13,8 @@ from neumann.machine.state import MachineState
 from neumann.store import compaction, jobs, view
 from neumann.store.store import LsmTree
 from neumann.store.table_reader import Table
-from neumann.store.table_writer import write_table
 from tests.support.rows import in_order, live, manifest_of
+from tests.support.tables import write_table
 
 DISK = RealDisk()
 

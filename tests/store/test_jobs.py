@@ -20,10 +20,10 @@ from neumann.format.manifest import TableRef
 from neumann.format.special import Noop
 from neumann.store.jobs import FLUSH, MERGE
 from neumann.store.table_reader import Table
-from neumann.store.table_writer import write_table
 from tests.store.log import Log
 from tests.support.process import own_children
 from tests.support.rows import HISTORY, Rows, in_order, live, pairs, some_rows
+from tests.support.tables import write_table
 
 DISK = RealDisk()
 

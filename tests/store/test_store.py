@@ -14,9 +14,9 @@ from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.store.memtable import FrozenMemtable
 from neumann.store.store import COLD, LsmTree
-from neumann.store.table_writer import write_table
 from neumann.store.view import View
 from tests.support.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
+from tests.support.tables import write_table
 
 DISK = RealDisk()
 

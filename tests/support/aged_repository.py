@@ -14,7 +14,7 @@ from neumann.format import command, frame, history, manifest, names, segment, sp
 from neumann.format.manifest import Archiving
 from neumann.format.table import Version
 from neumann.restore.adopt import empty_base
-from neumann.store.table_writer import write_table
+from tests.support.tables import write_table
 
 TABLE, LAST_POINT = "t", "last"
 _START_NS, _MINUTE_NS = 1_700_000_000 * 10**9, 60 * 10**9

@@ -32,8 +32,8 @@ from neumann.restore import adopt
 from neumann.snapshot.publish import publish
 from neumann.snapshot.verify import open_view
 from neumann.store.manifests import load_newest, write_manifest
-from neumann.store.table_writer import write_table
 from neumann.wal import Log, LogFiles
+from tests.support.tables import write_table
 
 T0 = 1_700_000_000_000_000_000
 SECOND = 1_000_000_000

@@ -12,9 +12,9 @@ from neumann.format.ids import LogPoint
 from neumann.format.table import Version
 from neumann.query.statement import Params, QueryResult, run
 from neumann.store.store import LsmTree
-from neumann.store.table_writer import write_table
 from neumann.store.view import View
 from tests.support.rows import Rows, in_order, manifest_of
+from tests.support.tables import write_table
 
 INDEX = 1000
 SECOND_NS = 1_000_000_000

@@ -16,7 +16,7 @@ from tests.campaigns.oracle.differences import Judge
 from tests.campaigns.oracle.etcd import Etcd
 from tests.campaigns.oracle.recorder import Recorder
 from tests.raft.disk import members
-from tests.raft.harness import ELECTION_TICKS
+from tests.raft.harness import ELECTION_TICKS, report_unreachable
 
 STEPS = 300
 SHAPES = (("abc", ""), ("abcde", ""), ("abc", "de"), ("ab", "c"), ("a", "bc"), ("abcd", ""))
@@ -87,7 +87,7 @@ def _lead(world: Recorder, name: str) -> None:
     elif choice < 0.95:
         world.change(name, lambda core: core.step_down("asked"))
     elif core.progress:
-        world.change(name, lambda core: core.report_unreachable(chance.choice(sorted(core.progress))))
+        world.change(name, lambda core: report_unreachable(core, chance.choice(sorted(core.progress))))
 
 
 def _disturb(world: Recorder) -> None:
