@@ -96,8 +96,8 @@ BUGS = {
         "A full disk leaves a log that is damaged, or acknowledges what was not written.",
         "etcd #3591, #2819; cockroach #32631; RaftKeeper #287; canonical/raft #470",
         (
-            "wal/test_writer.py::test_a_seal_is_durable_though_there_is_no_room_for_the_next_segment",
-            "wal/test_writer.py::test_a_restart_while_the_next_segment_waits_for_room",
+            "wal/test_writer.py::test_a_seal_is_durable_though_there_is_no_space_for_the_next_segment",
+            "wal/test_writer.py::test_a_restart_while_the_next_segment_waits_for_space",
         ),
     ),
     12: Bug(
@@ -129,7 +129,7 @@ BUGS = {
     16: Bug(
         "What a follower matches goes back when answers are reordered.",
         "PySyncObj #167; raftos #25",
-        ("raft/test_progress.py::test_match_never_falls_when_answers_are_reordered",),
+        ("raft/test_progress.py::test_match_never_falls_when_replies_are_reordered",),
     ),
     17: Bug(
         "An old, shorter AppendEntries cuts what came after it.",
@@ -147,12 +147,12 @@ BUGS = {
     19: Bug(
         "A new leader answers a read before it has committed in its term.",
         "etcd #7331; tikv #9208, #9239",
-        (READS + "test_a_new_leader_answers_no_read_before_it_committed_in_its_term",),
+        (READS + "test_a_new_leader_serves_no_read_before_it_committed_in_its_term",),
     ),
     20: Bug(
         "An answer to an earlier request confirms a later read: stale after a pause of the leader.",
         "etcd #20418",
-        (READS + "test_an_answer_to_an_earlier_round_confirms_nothing",),
+        (READS + "test_a_reply_to_an_earlier_round_confirms_nothing",),
     ),
     21: Bug(
         "Reads by lease break on a transfer and on a slow clock.",
@@ -226,7 +226,7 @@ BUGS = {
         "A client sends again what was committed, and it is applied twice.",
         "Jepsen jetcd 0.8.2; raftos #2",
         (
-            "machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_is_answered_the_same",
+            "machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",
             "campaigns/sim/test_sessions.py::test_a_repeat_that_is_applied",
         ),
     ),
@@ -273,7 +273,7 @@ BUGS = {
         "A vote or an acknowledgement of an earlier term is counted: two leaders in a term.",
         "Xraft #33, #40; SandTable",
         (
-            ELECTION + "test_answers_of_another_term_are_not_counted",
+            ELECTION + "test_replies_of_another_term_are_not_counted",
             REPLICATION + "test_acknowledgements_of_another_term_are_not_counted",
         ),
     ),

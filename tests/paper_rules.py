@@ -32,7 +32,7 @@ RULES = (
         "currentTerm, votedFor and log are on stable storage before a server answers.",
         (
             ELECTION + "test_one_vote_in_a_term_and_it_is_kept_over_a_restart",
-            FRAMES + "test_an_answer_names_nothing_that_is_not_durable",
+            FRAMES + "test_a_reply_names_nothing_that_is_not_durable",
         ),
     ),
     Rule(
@@ -52,7 +52,7 @@ RULES = (
         "figure 2, AppendEntries 3",
         "If an entry conflicts with a new one, delete it and all that follow it.",
         (
-            FRAMES + "test_a_frame_of_another_term_in_its_place_replaces_the_local_tail",
+            FRAMES + "test_a_frame_of_another_term_at_its_index_replaces_the_local_tail",
             FRAMES + "test_an_old_shorter_append_cuts_nothing",
         ),
     ),
@@ -93,7 +93,7 @@ RULES = (
         "figure 2, followers 2",
         "Become candidate if the timeout elapses without AppendEntries or granting a vote.",
         (
-            ELECTION + "test_a_follower_hears_nothing_and_asks_before_it_enters_a_term",
+            ELECTION + "test_a_follower_hears_nothing_and_pre_votes_before_it_enters_a_term",
             PAPER
             + "test_a_vote_that_is_given_restarts_the_election_timeout_and_one_that_is_refused_does_not",
         ),
@@ -101,13 +101,13 @@ RULES = (
     Rule(
         "figure 2, candidates 1",
         "Increment the term, vote for oneself, restart the timer, ask all.",
-        (ELECTION + "test_a_candidate_asks_only_when_its_own_vote_is_durable",),
+        (ELECTION + "test_a_candidate_requests_votes_only_when_its_own_vote_is_durable",),
     ),
     Rule(
         "figure 2, candidates 2",
         "Votes of a majority: become leader.",
         (
-            ELECTION + "test_nobody_leads_before_the_own_vote_is_durable",
+            ELECTION + "test_no_node_leads_before_the_own_vote_is_durable",
             "raft/test_quorum.py::test_vote_result",
         ),
     ),
@@ -119,7 +119,7 @@ RULES = (
     Rule(
         "figure 2, candidates 4",
         "The timeout elapses: a new election.",
-        (PAPER + "test_a_candidate_without_answers_starts_another_election",),
+        (PAPER + "test_a_candidate_without_replies_starts_another_election",),
     ),
     Rule(
         "figure 2, leaders 1",
@@ -136,7 +136,7 @@ RULES = (
         "Send from nextIndex; success moves nextIndex and matchIndex, a conflict moves nextIndex back.",
         (
             REPLICATION + "test_a_new_leader_probes_without_frames_and_jumps_to_where_the_logs_agree",
-            "raft/test_progress.py::test_match_never_falls_when_answers_are_reordered",
+            "raft/test_progress.py::test_match_never_falls_when_replies_are_reordered",
         ),
     ),
     Rule(
@@ -255,8 +255,8 @@ RULES = (
         "thesis 4.2.3",
         "Who hears a leader within an election timeout answers no candidate, save in a transfer.",
         (
-            ELECTION + "test_a_voter_that_hears_a_leader_answers_no_candidate",
-            PAPER + "test_voters_that_hear_the_leader_answer_the_candidate_that_it_chose",
+            ELECTION + "test_a_voter_that_hears_a_leader_replies_to_no_candidate",
+            PAPER + "test_voters_that_hear_the_leader_reply_to_the_candidate_that_it_chose",
         ),
     ),
     Rule(
@@ -269,20 +269,20 @@ RULES = (
         "A leader that has no answers of a majority for an election timeout steps down.",
         (
             ELECTION + "test_a_leader_that_hears_no_majority_steps_down",
-            ELECTION + "test_old_answers_do_not_count_as_contact",
+            ELECTION + "test_old_replies_do_not_count_as_contact",
         ),
     ),
     Rule(
         "thesis 6.4, step 1",
         "A read waits until the leader has committed an entry of its term.",
-        (READS + "test_a_new_leader_answers_no_read_before_it_committed_in_its_term",),
+        (READS + "test_a_new_leader_serves_no_read_before_it_committed_in_its_term",),
     ),
     Rule(
         "thesis 6.4, steps 2 and 3",
         "It notes the commit index, and a round of heartbeats that begins then is answered by a majority.",
         (
-            READS + "test_a_read_needs_a_round_that_a_majority_answers",
-            READS + "test_an_answer_to_an_earlier_round_confirms_nothing",
+            READS + "test_a_read_needs_a_round_that_a_majority_acknowledges",
+            READS + "test_a_reply_to_an_earlier_round_confirms_nothing",
         ),
     ),
     Rule(
@@ -303,7 +303,7 @@ RULES = (
     Rule(
         "thesis 9.6, asking",
         "A candidate first asks whether it could win, and only then enters a term.",
-        (ELECTION + "test_a_follower_hears_nothing_and_asks_before_it_enters_a_term",),
+        (ELECTION + "test_a_follower_hears_nothing_and_pre_votes_before_it_enters_a_term",),
     ),
     Rule(
         "thesis 9.6, answering",
@@ -311,7 +311,7 @@ RULES = (
         (
             ELECTION + "test_a_pre_vote_changes_nothing_on_either_side",
             ELECTION + "test_a_vote_goes_only_to_a_log_at_least_as_far",
-            ELECTION + "test_a_voter_that_hears_a_leader_answers_no_candidate",
+            ELECTION + "test_a_voter_that_hears_a_leader_replies_to_no_candidate",
         ),
     ),
     Rule(

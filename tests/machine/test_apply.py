@@ -67,7 +67,7 @@ LIVE: Version = (b"\x05", 40, 9)
 DELETED: Version = (None, 41, 9)
 
 
-@pytest.mark.parametrize("place", ["memtable", "below"])
+@pytest.mark.parametrize("level", ["memtable", "below"])
 @pytest.mark.parametrize(
     ("found", "condition", "holds"),
     [
@@ -83,15 +83,15 @@ DELETED: Version = (None, 41, 9)
         (None, (c.VALUE, b"\x05"), False),
     ],
 )
-def test_conditions(place: str, found: Version | None, condition: Any, holds: bool) -> None:
+def test_conditions(level: str, found: Version | None, condition: Any, holds: bool) -> None:
     there = {"t\0a": found} if found else {}
-    rows = dict(there) if place == "memtable" else {}
-    result, rows = apply(put("a", b"\x09", condition), rows=rows, below=there if place == "below" else {})
+    rows = dict(there) if level == "memtable" else {}
+    result, rows = apply(put("a", b"\x09", condition), rows=rows, below=there if level == "below" else {})
     if holds:
         assert result.outcomes is None and rows["t\0a"] == (b"\x09", 1, 10)
     else:
         assert result == Result([Outcome.CONDITION_FAILED], [1])
-        assert rows == (there if place == "memtable" else {})
+        assert rows == (there if level == "memtable" else {})
 
 
 def test_a_condition_sees_the_entries_before_it_in_its_frame() -> None:

@@ -61,7 +61,7 @@ def put(session: int, serial: int, key: str = "k", value: bytes = b"\x01", condi
     return c.with_session(c.encode_put("t", key, value, condition), session, serial)
 
 
-def test_a_repeated_command_changes_nothing_and_is_answered_the_same() -> None:
+def test_a_repeated_command_changes_nothing_and_gets_the_same_response() -> None:
     """Bug 32: a client repeated a command that was already committed, and it was applied twice."""
     machine = Machine()
     session = machine.open()
@@ -114,7 +114,7 @@ def test_a_failed_condition_is_remembered() -> None:
     assert machine.tell(wanted) == [(3, Outcome.CONDITION_FAILED)]
 
 
-def test_the_session_is_asked_before_the_pause_and_the_pause_before_conditions() -> None:
+def test_the_session_is_checked_before_the_pause_and_the_pause_before_conditions() -> None:
     machine = Machine()
     session = machine.open()
     assert machine.tell(put(session, 1)) == [(2, 0)]
@@ -240,11 +240,11 @@ def test_a_replica_that_begins_from_a_manifest_stays_equal() -> None:
         sessions += [
             index for index, raw in enumerate(frame, steady.state.applied.index + 1) if raw == c.encode_open()
         ]
-        told = steady.tell(*frame)
+        response = steady.tell(*frame)
         manifest = MANIFEST._replace(sessions=restarting.state.sessions.records())
         again = manifest_format.decode(manifest_format.encode(manifest), "here")
         restarting.state.sessions = Sessions(again.sessions)
-        assert restarting.tell(*frame) == told
+        assert restarting.tell(*frame) == response
         assert restarting.rows == steady.rows
         assert restarting.state.sessions == steady.state.sessions
 
@@ -254,7 +254,7 @@ def test_random_repeats_against_a_plain_memory_of_all_commands() -> None:
     rng = random.Random(23)
     machine = Machine()
     ids = [machine.open() for _ in range(4)]
-    told: dict[tuple[int, int], tuple[int, int]] = {}
+    responses: dict[tuple[int, int], tuple[int, int]] = {}
     highest = dict.fromkeys(ids, 0)
     for _ in range(4000):
         session = rng.choice(ids)
@@ -264,6 +264,6 @@ def test_random_repeats_against_a_plain_memory_of_all_commands() -> None:
         if serial <= highest[session] - SESSION_SERIALS_MAX:
             assert answer == (index, Outcome.SERIAL_FORGOTTEN)
         else:
-            assert answer == told.setdefault((session, serial), (index, 0))
+            assert answer == responses.setdefault((session, serial), (index, 0))
         assert (machine.rows["t\0k"][1] == index) == (answer == (index, 0))
         highest[session] = max(highest[session], serial)

@@ -70,7 +70,7 @@ def test_the_newest_gaps_between_terms_are_kept_from_feature_level_2_on() -> Non
     assert MachineState.from_manifest(manifest).term_gaps == state.term_gaps
 
 
-def test_the_first_end_of_a_line_counts_and_stands_in_the_manifest() -> None:
+def test_the_first_end_of_a_timeline_counts_and_stands_in_the_manifest() -> None:
     first, second = Ended(Timeline(2, 5), "restored"), Ended(Timeline(3, 6), "restored again")
     state = after(Noop(), first, second)
     assert state.ended == first

@@ -151,7 +151,7 @@ class Cluster:
         return max(leading, key=lambda core: core.term) if leading else None
 
 
-def test_the_driver_is_as_short_as_it_is_said_to_be() -> None:
+def test_the_driver_is_as_short_as_documented() -> None:
     code = driver()
     assert len([line for line in code.splitlines() if line.strip()]) <= 16
     assert [node.name for node in ast.parse(code).body if isinstance(node, ast.FunctionDef)] == [
@@ -160,7 +160,7 @@ def test_the_driver_is_as_short_as_it_is_said_to_be() -> None:
     ]
 
 
-def test_answers_go_before_the_core_hears_that_its_disk_is_done() -> None:
+def test_replies_go_before_the_core_hears_that_its_disk_is_done() -> None:
     """The core may answer at once, and would overtake the answers that wait for the disk.
     replica/durability.py has the same order (tests/replica/test_durability.py)."""
     calls: list[str] = []

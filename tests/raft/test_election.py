@@ -29,7 +29,7 @@ def _candidate(core: Core) -> Core:
     return core
 
 
-def test_a_follower_hears_nothing_and_asks_before_it_enters_a_term() -> None:
+def test_a_follower_hears_nothing_and_pre_votes_before_it_enters_a_term() -> None:
     """Figure 2, followers 2; thesis 9.6, asking."""
     core = core_with(frames((3, 2)))
     for _ in range(ELECTION_TICKS - 1):
@@ -41,7 +41,7 @@ def test_a_follower_hears_nothing_and_asks_before_it_enters_a_term() -> None:
     assert [m for _, m in ready.messages] == [VoteRequest(4, 2, 3, True, False)] * 2
 
 
-def test_a_candidate_asks_only_when_its_own_vote_is_durable() -> None:
+def test_a_candidate_requests_votes_only_when_its_own_vote_is_durable() -> None:
     """A candidate asks with the end of its log. If a crash then shortened that log, a node without some
     entries would be elected. Figure 2, candidates 1."""
     core = core_with(frames((3, 2)))
@@ -53,7 +53,7 @@ def test_a_candidate_asks_only_when_its_own_vote_is_durable() -> None:
     assert [m for _, m in ready.messages_after_sync] == [VoteRequest(4, 2, 3, False, False)] * 2
 
 
-def test_nobody_leads_before_the_own_vote_is_durable() -> None:
+def test_no_node_leads_before_the_own_vote_is_durable() -> None:
     """R15: leadership begins with a new durable term, even with the votes of all others. Figure 2,
     candidates 2."""
     core = _candidate(core_with([]))
@@ -103,7 +103,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_far(
     assert isinstance(reply, VoteReply) and reply.granted is granted
 
 
-def test_answers_of_another_term_are_not_counted() -> None:
+def test_replies_of_another_term_are_not_counted() -> None:
     """Bug 39: votes from an older election made a second leader in a term."""
     core = _candidate(core_with([], term=4))
     make_durable(core, take(core))
@@ -167,7 +167,7 @@ def test_a_node_that_was_cut_off_disturbs_nobody_when_it_comes_back() -> None:
     assert world["a"].role == "leader" and world["a"].term == world["c"].term == 1
 
 
-def test_a_voter_that_hears_a_leader_answers_no_candidate() -> None:
+def test_a_voter_that_hears_a_leader_replies_to_no_candidate() -> None:
     """Thesis 4.2.3; thesis 9.6, answering."""
     core = core_with([], term=1)
     core.step("a", append(1, BASE, []))
@@ -201,7 +201,7 @@ def test_a_leader_stays_with_a_bare_majority() -> None:
     assert world["a"].role == "leader" and world["a"].term == 1
 
 
-def test_old_answers_do_not_count_as_contact() -> None:
+def test_old_replies_do_not_count_as_contact() -> None:
     """Check-quorum counts answers to the rounds of its own window, and not answers that were long on their
     way. Thesis 6.2."""
     world = World()
@@ -341,7 +341,7 @@ def test_step_down_lets_the_follower_with_the_longest_log_lead() -> None:
     assert world["c"].term == 2
 
 
-def test_of_followers_with_the_same_log_the_one_that_answers_is_the_successor() -> None:
+def test_of_followers_with_the_same_log_the_one_that_replies_is_the_successor() -> None:
     """In an idle cluster, a follower that had died long before could be chosen too. Then a leader that left
     handed over to nobody, and the others waited for an election timeout."""
     world = World()

@@ -52,7 +52,7 @@ def _sent(core: Core, receiver: str = "a") -> list[tuple[int, int]]:
     return [(m.prev_index + 1, m.last_index) for r, m in messages if r == receiver and isinstance(m, Append)]
 
 
-def test_exactly_the_allowed_frames_are_in_flight_and_each_answer_lets_as_many_more_go() -> None:
+def test_exactly_the_allowed_frames_are_in_flight_and_each_reply_lets_as_many_more_go() -> None:
     core = _leader(frames_in_flight_max=4)
     made = _propose(core, 10)
     assert _sent(core) == [(1, 4)] and core.progress["a"].frames_in_flight == 4
@@ -79,7 +79,7 @@ def test_one_frame_goes_while_a_single_byte_is_left_and_none_when_nothing_is() -
     assert _sent(core) == []
 
 
-def test_heartbeats_go_on_while_the_flow_is_closed() -> None:
+def test_heartbeats_continue_while_the_flow_is_closed() -> None:
     """Otherwise a follower with a slow disk would stop waiting for a leader that waits for the follower."""
     core = _leader(frames_in_flight_max=1)
     _propose(core, 3)
@@ -135,7 +135,7 @@ def test_a_member_that_the_last_majority_did_not_need_gets_many_frames_in_one_me
     assert world["c"].last == world["a"].last
 
 
-def test_a_slow_member_gives_its_place_to_one_that_answers_before_it() -> None:
+def test_a_slow_member_gives_its_place_to_one_that_replies_before_it() -> None:
     world = World(holds_back=True)
     world.elect("a")
     world.run(HEARTBEAT_TICKS)
@@ -163,7 +163,7 @@ def _read_by_b():
     return world
 
 
-def test_a_round_for_reads_goes_to_the_majority_that_answered_the_last_one():
+def test_a_round_for_reads_goes_to_the_majority_that_acknowledged_the_last_one():
     world = _read_by_b()
     world.read("a")
     for name in "ba":
@@ -215,7 +215,7 @@ def test_an_unreachable_or_new_member_has_nothing_in_flight() -> None:
     assert _sent(core)[0][0] == 1, "another start is served from where it says it is"
 
 
-def test_answers_out_of_order_free_what_they_cover_once() -> None:
+def test_replies_out_of_order_free_what_they_cover_once() -> None:
     core = _leader(frames_in_flight_max=6, append_bytes_max=2 * FRAME_BYTES)
     made = _propose(core, 6)
     assert _sent(core) == [(1, 2), (3, 4), (5, 6)]
@@ -227,7 +227,7 @@ def test_answers_out_of_order_free_what_they_cover_once() -> None:
     assert progress.bytes_in_flight == 2 * FRAME_BYTES
 
 
-def test_a_thousand_reads_of_one_moment_are_one_round() -> None:
+def test_a_thousand_reads_at_the_same_time_are_one_round() -> None:
     core = _leader()
     (noop,) = _propose(core, 1)
     make_durable(core, take(core))
@@ -264,7 +264,7 @@ def test_reads_that_wait_for_a_free_round_go_together_when_one_is() -> None:
     )
 
 
-def test_every_read_is_answered_or_lost_exactly_once() -> None:
+def test_every_read_is_confirmed_or_lost_exactly_once() -> None:
     core = _leader()
     (noop,) = _propose(core, 1)
     make_durable(core, take(core))

@@ -37,7 +37,7 @@ def test_frames_are_appended_and_acknowledged_when_durable() -> None:
     assert ready.messages == (("a", at_once),), "a round is answered with what is durable already"
 
 
-def test_a_second_append_of_the_same_round_is_answered_only_when_durable() -> None:
+def test_a_second_append_of_the_same_round_is_acknowledged_only_when_durable() -> None:
     core = core_with(SHARED, term=1)
     more = frames((1, 1), (1, 1), after=END)
     core.step("a", append(1, END, more[:1], round_number=7))
@@ -66,7 +66,7 @@ def test_an_old_shorter_append_cuts_nothing() -> None:
     assert core.last.index == 7
 
 
-def test_a_frame_of_another_term_in_its_place_replaces_the_local_tail() -> None:
+def test_a_frame_of_another_term_at_its_index_replaces_the_local_tail() -> None:
     """Figure 2, AppendEntries 3."""
     core = core_with(_with_tail((2, 1), (2, 2)))
     (new,) = frames((3, 2), after=END)
@@ -137,7 +137,7 @@ def test_divergence_is_reported_and_nothing_is_cut_or_acknowledged(prev: LogPoin
     assert core.ready() is None and core.last == END
 
 
-def test_another_frame_of_the_same_term_in_the_same_place_is_divergence() -> None:
+def test_another_frame_of_the_same_term_at_the_same_index_is_divergence() -> None:
     core = core_with(SHARED, term=2)
     (other,) = frames((1, 3), after=MIDDLE)
     core.step("a", append(2, MIDDLE, [other]))
@@ -243,7 +243,7 @@ def test_a_durable_report_from_before_a_snapshot_replaced_the_log_is_ignored() -
     assert core.durable_index == core.last.index == 7
 
 
-def test_frames_of_an_earlier_term_are_durable_when_the_disk_says_so() -> None:
+def test_frames_of_an_earlier_term_are_durable_when_the_disk_reports_them_durable() -> None:
     """Only frames of the current term were counted. So a node that caught up on older frames learned of no
     durable index until the first frame of this term; without a snapshot, it stopped applying."""
     core = core_with(SHARED, term=1, floor=(3, 7), configuration=members("abc"))
@@ -261,7 +261,7 @@ def test_frames_of_an_earlier_term_are_durable_when_the_disk_says_so() -> None:
     assert core.floor == (0, 0)
 
 
-def test_an_answer_names_nothing_that_is_not_durable() -> None:
+def test_a_reply_names_nothing_that_is_not_durable() -> None:
     """Figure 2, state."""
     core = core_with(SHARED, term=1)
     (new,) = frames((1, 1), after=END)
@@ -274,7 +274,7 @@ def test_an_answer_names_nothing_that_is_not_durable() -> None:
     assert take(core).messages == (("a", AppendReply(1, True, 6, 1, 3)),)
 
 
-def test_a_snapshot_is_asked_for_again_with_each_offer_until_it_is_installed() -> None:
+def test_a_snapshot_is_requested_again_with_each_offer_until_it_is_installed() -> None:
     core = core_with([], term=1, node_id="d", configuration=members("abc", "d"))
     offer = SnapshotOffer(1, 5, 1, END.chain, 3)
     for _ in range(2):

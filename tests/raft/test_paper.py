@@ -105,7 +105,7 @@ def test_a_candidate_follows_the_leader_of_its_term() -> None:
     assert (core.role, core.leader, core.voted_for) == ("follower", "c", candidate("b"))
 
 
-def test_a_candidate_without_answers_starts_another_election() -> None:
+def test_a_candidate_without_replies_starts_another_election() -> None:
     """Figure 2, candidates 4: if the election timeout ends, start a new election; here a pre-vote first."""
     core = _candidate()
     for _ in range(2 * ELECTION_TICKS):
@@ -137,7 +137,7 @@ def test_a_snapshot_of_an_earlier_term_s_leader_is_not_fetched() -> None:
     assert (reply.term, reply.ok) == (5, False)
 
 
-def test_voters_that_hear_the_leader_answer_the_candidate_that_it_chose() -> None:
+def test_voters_that_hear_the_leader_reply_to_the_candidate_that_it_chose() -> None:
     """Thesis 3.10 and 4.2.3: a leader's heartbeats keep voters from answering candidates, except the one to
     which the leader itself hands over. Thesis 4.2.3."""
     core = core_with([], term=1)

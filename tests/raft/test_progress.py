@@ -13,7 +13,7 @@ from tests.raft.disk import candidate, members
 S = b"s" * 16
 
 
-def test_an_answer_frees_everything_in_flight_up_to_its_index() -> None:
+def test_a_reply_frees_everything_in_flight_up_to_its_index() -> None:
     progress = Progress(1, S)
     progress.matched(0)
     for last in (3, 5, 9):
@@ -23,7 +23,7 @@ def test_an_answer_frees_everything_in_flight_up_to_its_index() -> None:
     assert (progress.match_index, progress.frames_in_flight, progress.bytes_in_flight) == (5, 1, 100)
 
 
-def test_match_never_falls_when_answers_are_reordered() -> None:
+def test_match_never_falls_when_replies_are_reordered() -> None:
     """Bug 16: an old answer that came late lowered what was known to match. Figure 2, leaders 3."""
     progress = Progress(1, S)
     progress.matched(9)
@@ -50,7 +50,7 @@ def test_another_incarnation_starts_from_nothing_and_the_old_one_is_not_believed
     assert progress.meet(Incarnation(S, 2), 12)
 
 
-def test_a_late_answer_of_an_earlier_start_does_not_shut_the_later_one_out() -> None:
+def test_a_late_reply_of_an_earlier_start_does_not_shut_the_later_one_out() -> None:
     """The first answer that the leader heard from before a member's restart came after an answer from after
     the restart. It was taken for the newer one, and for the rest of the term nothing that the member said
     counted."""

@@ -11,7 +11,7 @@ def _rounds(world: World, receiver: str) -> list[int]:
     return [m.round for m in appends]
 
 
-def test_a_read_needs_a_round_that_a_majority_answers() -> None:
+def test_a_read_needs_a_round_that_a_majority_acknowledges() -> None:
     """Thesis 6.4, steps 2 and 3."""
     world = World()
     world.elect("a")
@@ -22,7 +22,7 @@ def test_a_read_needs_a_round_that_a_majority_answers() -> None:
     assert world.nodes["a"].reads == [(token, world["a"].commit_index)]
 
 
-def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
+def test_a_reply_to_an_earlier_round_confirms_nothing() -> None:
     """Bug 20: an answer to an earlier request confirmed a later read. The follower may have answered before
     it voted for another leader. Thesis 6.4, steps 2 and 3."""
     world = World()
@@ -39,7 +39,7 @@ def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
     assert world.nodes["a"].reads == [(token, last.index)]
 
 
-def test_a_new_leader_answers_no_read_before_it_committed_in_its_term() -> None:
+def test_a_new_leader_serves_no_read_before_it_committed_in_its_term() -> None:
     """Bug 19: until then it does not know what the leader before it had committed. Thesis 6.4, step 1."""
     world = World()
     world.elect("a")
@@ -108,14 +108,14 @@ def test_a_slow_disk_of_a_follower_does_not_hold_up_reads() -> None:
     assert world.nodes["b"].pending and world.nodes["c"].pending
 
 
-def test_a_sole_voter_answers_at_once() -> None:
+def test_a_sole_voter_replies_at_once() -> None:
     world = World("a", "b")
     world.elect("a")
     token = world.read("a")
     assert world.nodes["a"].reads == [(token, world["a"].commit_index)]
 
 
-def test_a_learners_answer_confirms_nothing() -> None:
+def test_a_learners_reply_confirms_nothing() -> None:
     world = World("abc", "d")
     world.elect("a")
     world.packets.clear()

@@ -139,7 +139,7 @@ def test_one_message_carries_all_frames_since_the_last() -> None:
     assert first.index == 1
 
 
-def test_frames_are_sent_before_they_are_durable_and_before_earlier_ones_are_answered() -> None:
+def test_frames_are_sent_before_they_are_durable_and_before_earlier_ones_are_acknowledged() -> None:
     core = _leader([])
     take(core)
     _ok(core, "a", BASE)
@@ -222,7 +222,7 @@ def test_a_lost_append_is_noticed_at_the_next_heartbeat() -> None:
     assert world["b"].last == world["a"].last
 
 
-def test_an_unreachable_member_is_asked_only_once_a_heartbeat() -> None:
+def test_an_unreachable_member_is_probed_only_once_a_heartbeat() -> None:
     core = _leader([])
     take(core)
     _ok(core, "a", BASE)
@@ -237,7 +237,7 @@ def test_an_unreachable_member_is_asked_only_once_a_heartbeat() -> None:
     assert probe.prev_index == probe.last_index == 0
 
 
-def test_a_restarted_follower_is_asked_again_what_it_has() -> None:
+def test_a_restarted_follower_is_probed_again() -> None:
     """A restart may lose what was acknowledged (damage above the manifest, decisions: The log)."""
     core = _leader([])
     take(core)
@@ -270,19 +270,19 @@ def test_while_frames_flow_no_other_message_carries_the_commit_index() -> None:
     core = _leader([])
     take(core)
     _ok(core, "a", BASE)
-    told = []
+    reported = []
     for _ in range(5):
         end = _propose(core)
         sent = _sent(core, "a")
         assert [message.last_index for message in sent if message.prev_index < message.last_index] == [
             end.index
         ]
-        told.append(sent[-1].commit_index)
+        reported.append(sent[-1].commit_index)
         _ok(core, "a", end, sent[-1].round)
         core.persisted(end.index, end.term, 0)
         core.tick()
         assert [message.round for message in _sent(core, "a")] in ([], [sent[-1].round + 1]), "no heartbeat"
-    assert told == [0, 1, 2, 3, 4]
+    assert reported == [0, 1, 2, 3, 4]
 
 
 def test_a_member_that_needs_dropped_entries_is_offered_the_published_snapshot() -> None:

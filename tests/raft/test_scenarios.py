@@ -22,7 +22,7 @@ def test_scenario(path: Path, pytestconfig: pytest.Config) -> None:
     if pytestconfig.getoption("rewrite"):
         path.write_text(write(played))
     for stanza, now in zip(parse(path.read_text()), played, strict=True):
-        assert stanza.told == now.told, f"{path.name}: {stanza.command}"
+        assert stanza.output == now.output, f"{path.name}: {stanza.command}"
     assert path.read_text() == write(played), "only the layout differs: rewrite it"
 
 

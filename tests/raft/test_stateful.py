@@ -24,7 +24,7 @@ from tests.raft.harness import ELECTION_TICKS, World
 from tests.raft.test_chaos import recover
 
 GENERATE = (Phase.generate,)
-PLACES = st.integers(0, 4)
+POSITIONS = st.integers(0, 4)
 
 
 class Cluster(RuleBasedStateMachine):
@@ -36,21 +36,21 @@ class Cluster(RuleBasedStateMachine):
     def begin(self, shape: tuple[str, str]) -> None:
         self.world = World(shape[0], blank=shape[1], bytes_in_flight_max=600, append_bytes_max=400)
 
-    def name(self, place: int) -> str:
+    def name(self, position: int) -> str:
         names = sorted(self.world.nodes)
-        return names[place % len(names)]
+        return names[position % len(names)]
 
-    def up(self, place: int) -> str | None:
-        name = self.name(place)
+    def up(self, position: int) -> str | None:
+        name = self.name(position)
         return name if self.world.nodes[name].core is not None else None
 
     @property
     def leaders(self) -> list[str]:
         return [node.name for node in self.world.running if node.up.role == "leader"]
 
-    @rule(place=PLACES, count=st.sampled_from([1, 2, ELECTION_TICKS, 2 * ELECTION_TICKS]))
-    def ticks(self, place: int, count: int) -> None:
-        name = self.up(place)
+    @rule(position=POSITIONS, count=st.sampled_from([1, 2, ELECTION_TICKS, 2 * ELECTION_TICKS]))
+    def ticks(self, position: int, count: int) -> None:
+        name = self.up(position)
         for _ in range(count if name else 0):
             self.world.tick(name or "")
 
@@ -66,24 +66,24 @@ class Cluster(RuleBasedStateMachine):
     def lose(self, position: int) -> None:
         del self.world.packets[position % len(self.world.packets)]
 
-    @rule(place=PLACES, count=st.sampled_from([1, None]))
-    def sync(self, place: int, count: int | None) -> None:
-        if name := self.up(place):
+    @rule(position=POSITIONS, count=st.sampled_from([1, None]))
+    def sync(self, position: int, count: int | None) -> None:
+        if name := self.up(position):
             self.world.sync(name, count)
 
     @rule()
     def settle(self) -> None:
         self.world.settle()
 
-    @rule(place=PLACES)
-    def crash_or_start(self, place: int) -> None:
-        name = self.name(place)
+    @rule(position=POSITIONS)
+    def crash_or_start(self, position: int) -> None:
+        name = self.name(position)
         if self.world.nodes[name].core is None:
             self.world.start(name)
         else:
             self.world.crash(name, keep=0.5)
 
-    @rule(one=PLACES, other=PLACES)
+    @rule(one=POSITIONS, other=POSITIONS)
     def cut(self, one: int, other: int) -> None:
         self.world.cut.add((self.name(one), self.name(other)))
 
@@ -92,21 +92,21 @@ class Cluster(RuleBasedStateMachine):
         self.world.heal()
 
     @precondition(lambda self: self.leaders)
-    @rule(place=PLACES, count=st.integers(1, 3))
-    def propose(self, place: int, count: int) -> None:
-        leader = self.leaders[place % len(self.leaders)]
+    @rule(position=POSITIONS, count=st.integers(1, 3))
+    def propose(self, position: int, count: int) -> None:
+        leader = self.leaders[position % len(self.leaders)]
         if not self.world[leader].transferring:
             self.world.propose(leader, count)
 
     @precondition(lambda self: self.leaders)
-    @rule(place=PLACES)
-    def read(self, place: int) -> None:
-        self.world.read(self.leaders[place % len(self.leaders)])
+    @rule(position=POSITIONS)
+    def read(self, position: int) -> None:
+        self.world.read(self.leaders[position % len(self.leaders)])
 
     @precondition(lambda self: self.leaders)
-    @rule(place=PLACES, other=PLACES)
-    def change_members(self, place: int, other: int) -> None:
-        leader = self.leaders[place % len(self.leaders)]
+    @rule(position=POSITIONS, other=POSITIONS)
+    def change_members(self, position: int, other: int) -> None:
+        leader = self.leaders[position % len(self.leaders)]
         core, name = self.world[leader], self.name(other)
         member = core.configuration.member(name)
         if core.configuration_pending or core.transferring:
@@ -124,22 +124,22 @@ class Cluster(RuleBasedStateMachine):
         self.world.propose_special(leader, new)
 
     @precondition(lambda self: self.leaders)
-    @rule(place=PLACES, other=PLACES)
-    def transfer(self, place: int, other: int) -> None:
-        leader = self.leaders[place % len(self.leaders)]
+    @rule(position=POSITIONS, other=POSITIONS)
+    def transfer(self, position: int, other: int) -> None:
+        leader = self.leaders[position % len(self.leaders)]
         others = [v for v in self.world[leader].configuration.voters if v != leader]
         if others:
             self.world.change(leader, lambda core: core.transfer_to(others[other % len(others)]))
 
-    @rule(place=PLACES, compact=st.booleans())
-    def snapshot(self, place: int, compact: bool) -> None:
-        if name := self.up(place):
+    @rule(position=POSITIONS, compact=st.booleans())
+    def snapshot(self, position: int, compact: bool) -> None:
+        if name := self.up(position):
             self.world.apply(name)
             self.world.snapshot(name, compact)
 
-    @rule(place=PLACES)
-    def fetch(self, place: int) -> None:
-        if name := self.up(place):
+    @rule(position=POSITIONS)
+    def fetch(self, position: int) -> None:
+        if name := self.up(position):
             self.world.fetch(name)
 
     def teardown(self) -> None:

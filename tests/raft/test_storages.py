@@ -103,7 +103,7 @@ def test_the_log_of_another_storage_of_a_voter_counts_for_no_majority() -> None:
     assert core.commit_index == 1
 
 
-def test_rounds_that_only_another_storage_answers_are_no_quorum() -> None:
+def test_rounds_that_only_another_storage_acknowledges_are_no_quorum() -> None:
     """Reads, and the leader's own check, must not depend on a disk that is no member."""
     core = _leader(core_with([]))
     for _ in range(3 * ELECTION_TICKS):

@@ -45,7 +45,7 @@ class Stanza(NamedTuple):
     """`head`: the comments and the command, unchanged."""
 
     head: list[str]
-    told: list[str]
+    output: list[str]
 
     @property
     def command(self) -> str:
@@ -56,21 +56,21 @@ def parse(text: str) -> list[Stanza]:
     """The stanzas of a scenario."""
     stanzas = []
     for part in re.split(r"\n\s*\n", text.strip("\n")):
-        head, rule, told = part.partition(f"\n{RULE}")
+        head, rule, output = part.partition(f"\n{RULE}")
         assert rule, f"a stanza without {RULE}: {part!r}"
-        stanzas.append(Stanza(head.splitlines(), told.strip("\n").splitlines()))
+        stanzas.append(Stanza(head.splitlines(), output.strip("\n").splitlines()))
     return stanzas
 
 
 def write(stanzas: list[Stanza]) -> str:
     """The inverse of `parse`."""
-    return "\n\n".join("\n".join([*s.head, RULE, *s.told]) for s in stanzas) + "\n"
+    return "\n\n".join("\n".join([*s.head, RULE, *s.output]) for s in stanzas) + "\n"
 
 
 def play(path: Path) -> list[Stanza]:
     """The same scenario, with what happens now."""
     narrator: Narrator | None = None
-    told = []
+    output = []
     for stanza in parse(path.read_text()):
         words = stanza.command.split()
         if words[0] == "cluster":
@@ -81,8 +81,8 @@ def play(path: Path) -> list[Stanza]:
         else:
             assert narrator is not None, "a scenario begins with a cluster"
             lines = narrator.obey(words)
-        told.append(Stanza(stanza.head, lines))
-    return told
+        output.append(Stanza(stanza.head, lines))
+    return output
 
 
 class _Seen(NamedTuple):

@@ -109,13 +109,13 @@ async def test_a_frame_that_waits_for_its_rows_is_applied_once(
     condition = (VALUE, pack_value(1))
     conditional = encode_put("t", "cold", pack_value(2), condition)
     async with alone(tmp_path, put("a"), conditional) as one:
-        with unhandled_errors() as told, monkeypatch.context() as patch:
+        with unhandled_errors() as errors, monkeypatch.context() as patch:
             patch.setattr(applier, "_ENTRIES_PER_TURN", 1)
             one.applier.appended(one.frames, None)
             one.applier.committed(one.frames[-1].header.last_index, soon=False)
             one.applier.wake()
             await one.reached(one.frames[-1])
-        assert not told
+        assert not errors
         version = one.store.get(row_key("t", "cold"))
         assert version is not None and version[0] == pack_value(2)
 
@@ -173,11 +173,11 @@ async def test_an_error_while_applying_a_frame_ends_the_replica(
     commit read the frame back and applied it again, on top of the results of the first attempt."""
     condition = (VALUE, pack_value(1)) if waits else None
     async with alone(tmp_path, encode_put("t", "cold", pack_value(2), condition)) as one:
-        with unhandled_errors() as told, monkeypatch.context() as patch:
+        with unhandled_errors() as errors, monkeypatch.context() as patch:
             patch.setattr(applier, "apply_data", Mock(side_effect=AssertionError("no")))
             one.applier.appended(one.frames, None)
             one.applier.committed(one.frames[-1].header.last_index, soon=True)
-            await until(lambda: bool(told), "it is applied")
+            await until(lambda: bool(errors), "it is applied")
         assert [str(error) for error in one.failures] == ["no"]
 
 
@@ -188,18 +188,18 @@ async def test_the_next_frame_is_made_before_the_last_one_is_applied(
     async with one_node(config_of(tmp_path)) as node:
         assert node.replica is not None
         raft = node.replica.raft
-        told: list[str] = []
+        events: list[str] = []
         second: list[asyncio.Task[tuple[int, int]]] = []
         propose, applied = raft.propose, raft.applied
 
         def proposing(frame: Frame) -> None:
-            told.append(f"made {frame.header.first_index - start}")
+            events.append(f"made {frame.header.first_index - start}")
             propose(frame)
             if not second:
                 second.append(asyncio.create_task(node.write(put("b"))))
 
         def applying(index: int) -> None:
-            told.append(f"applied {index - start}")
+            events.append(f"applied {index - start}")
             applied(index)
 
         start = raft.last.index
@@ -207,4 +207,4 @@ async def test_the_next_frame_is_made_before_the_last_one_is_applied(
         monkeypatch.setattr(raft, "applied", applying)
         await node.write(put("a"))
         await second[0]
-        assert told == ["made 1", "made 2", "applied 1", "applied 2"]
+        assert events == ["made 1", "made 2", "applied 1", "applied 2"]

@@ -83,7 +83,7 @@ async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Pa
         read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
 
 
-async def test_archive_check_of_a_failing_archive_says_why(tmp_path: Path) -> None:
+async def test_archive_check_of_a_failing_archive_reports_why(tmp_path: Path) -> None:
     command = "echo no room in the vault >&2; exit 3; : %p"
     async with one_node(config_of(tmp_path, **settings(tmp_path, command))) as node:
         await until(lambda: archiving(node)[0], "archiving is on")
@@ -215,8 +215,12 @@ async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Pat
                 status = await node.status()
                 await asyncio.sleep(0.05)
         assert "times in a row" in status["reason"] and ".history: exit" in status["reason"]
-        told = status["archive"]
-        assert told["failures_in_a_row"] >= 3 and told["failures"]["exit"] >= 3 and told["lag_seconds"] > 0
+        archive = status["archive"]
+        assert (
+            archive["failures_in_a_row"] >= 3
+            and archive["failures"]["exit"] >= 3
+            and archive["lag_seconds"] > 0
+        )
         switch.unlink()
         await until(lambda: archiving(node)[1] >= 0 and not _trouble(node), "it goes on by itself")
 
@@ -226,7 +230,7 @@ def _trouble(node: Node) -> int:
     return node.replica.archiving.archiver.status.failures_in_a_row
 
 
-async def test_a_damaged_segment_is_repaired_before_it_is_archived(tmp_path: Path) -> None:
+async def test_a_corrupt_segment_is_repaired_before_it_is_archived(tmp_path: Path) -> None:
     """Bug: `cp` copied a damaged segment and exited with 0, and the log recorded it as archived. An intact
     segment of another log was archived too."""
     held, archive = tmp_path / "held", archive_in(tmp_path)

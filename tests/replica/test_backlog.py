@@ -68,7 +68,7 @@ async def fill(node: Node, until_refused: bool) -> BackPressure | None:
     return None
 
 
-async def test_writes_are_refused_above_the_backlog_and_go_on_below(tmp_path: Path) -> None:
+async def test_writes_are_refused_above_the_backlog_and_continue_below(tmp_path: Path) -> None:
     """R1: the limit bounds the loss if all disks are lost. Reads go on."""
     (tmp_path / "fail").touch()
     bound = settings(tmp_path, archive_backlog_bytes_max=100_000)

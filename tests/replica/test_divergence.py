@@ -47,7 +47,7 @@ async def test_a_divergence_is_remembered_after_a_restart(tmp_path: Path) -> Non
         assert sorted((tmp_path / follower.node.config.node.id / "raft/wal").iterdir()) == log_before
 
 
-async def test_a_failed_replica_answers_no_reads(tmp_path: Path) -> None:
+async def test_a_failed_replica_serves_no_reads(tmp_path: Path) -> None:
     """Bug: a replica known to be wrong refused stale gets, but still answered stale scans, lists of tables
     and SQL, and gave out its log and its files."""
     async with one_node(config_of(tmp_path)) as node:

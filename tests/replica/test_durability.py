@@ -61,7 +61,7 @@ def _frame(last: LogPoint) -> Frame:
 
 class _Bench(LoneContext):
     """An empty log after BASE, with its Durability. `sent` has the answers in the order in which they went
-    out. `told` has the reported durable ends, each with the number of truncations after it. With
+    out. `notified` has the reported durable ends, each with the number of truncations after it. With
     `writes_again`, newly staged frames are written as soon as something is durable, as the replica does."""
 
     def __init__(self, root: Path, mark: SyncMark, mark_disk: Disk, *, writes_again: bool) -> None:
@@ -78,7 +78,7 @@ class _Bench(LoneContext):
         for file in self.files:
             file.read()
         self.sent: list[Message] = []
-        self.told: list[tuple[int, int]] = []
+        self.notified: list[tuple[int, int]] = []
         self.writes_again = writes_again
         peers = cast(Peers, SimpleNamespace(send=lambda _, message: self.sent.append(message)))
         marks = SyncMarkWriter(self, mark_file, mark)
@@ -86,7 +86,7 @@ class _Bench(LoneContext):
 
     def durable(self, synced: Synced | None, vote: tuple[int, Candidate] | None, truncations: int) -> None:
         if synced is not None:
-            self.told.append((synced.point.index, truncations))
+            self.notified.append((synced.point.index, truncations))
         if self.writes_again:
             self.durability.write()
 
@@ -121,7 +121,7 @@ async def test_a_replica_fails_and_stops_if_its_sync_mark_can_not_be_lowered(tmp
             await bench.durability.stop()
 
 
-async def test_answers_go_out_in_the_order_of_staging(tmp_path: Path) -> None:
+async def test_replies_go_out_in_the_order_of_staging(tmp_path: Path) -> None:
     """Bug: an answer that came while the disk wrote overtook those that waited for the disk. The core heard
     of the durable frames first, and its next answers were sent first. A refused vote arrived before the
     granted one."""
@@ -148,7 +148,7 @@ async def test_a_durable_end_is_reported_with_the_truncations_before_it(
     is staged meanwhile."""
     mark = SyncMark(1, 0, 2, 1, 0, 0, 0)
     with _bench(tmp_path, mark, RealDisk(), writes_again=True) as bench:
-        log, durability, told = bench.wal, bench.durability, bench.told
+        log, durability, notified = bench.wal, bench.durability, bench.notified
         first = _frame(BASE)
         again = _frame(first.header.end)
         for frames, cut, truncations in [([first, again], None, 0), ([again], 1, 1), ([again], 1, 2)]:
@@ -156,9 +156,9 @@ async def test_a_durable_end_is_reported_with_the_truncations_before_it(
             durability.stage(None, [], truncations)
             durability.write()
             if truncations == 0:
-                await until(lambda: len(told) == 1, "the first write")
-        await until(lambda: len(told) == 3 or bool(bench.failures), "the others")
-        assert told == [(2, 0), (2, 1), (2, 2)] and not bench.failures
+                await until(lambda: len(notified) == 1, "the first write")
+        await until(lambda: len(notified) == 3 or bool(bench.failures), "the others")
+        assert notified == [(2, 0), (2, 1), (2, 2)] and not bench.failures
         await durability.stop()
 
 

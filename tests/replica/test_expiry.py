@@ -105,7 +105,7 @@ async def test_a_clock_that_jumps_expires_nothing(tmp_path: Path, clock: Clock) 
         await gone(db, "later")
 
 
-async def test_a_restart_goes_on_with_the_time_that_was_left(tmp_path: Path, clock: Clock) -> None:
+async def test_a_restart_continues_with_the_time_that_was_left(tmp_path: Path, clock: Clock) -> None:
     async with neumann.open(str(tmp_path)) as db:
         await db.put("t", "k", 1, expires_in=100)
         await db.put("t", "long", 1, expires_in=10_000)
@@ -184,7 +184,7 @@ async def test_a_lost_lock_ends_the_block(tmp_path: Path) -> None:
                 await asyncio.Event().wait()
 
 
-async def test_the_next_leader_goes_on(tmp_path: Path) -> None:
+async def test_the_next_leader_continues(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         first = next(one for one in running if leads(one.node))
         addresses = ",".join(one.node.config.node.listen for one in running)

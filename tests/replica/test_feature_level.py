@@ -43,11 +43,11 @@ async def test_one_member_without_the_level_holds_it_back(
     announced: dict[str, int] = {}
     status = Replica.status
 
-    def told(self: Replica) -> object:
+    def reported(self: Replica) -> object:
         level = announced.get(self.identity.node_id, FEATURE_LEVEL)
         return status(self)._replace(feature_level=level)
 
-    monkeypatch.setattr(Replica, "status", told)
+    monkeypatch.setattr(Replica, "status", reported)
     async with cluster(tmp_path) as running:
         leader = next(one.node for one in running if leads(one.node))
         assert leader.replica is not None

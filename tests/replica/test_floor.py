@@ -73,7 +73,7 @@ async def _comes_back(running: list[Running], stopped: Running, keys: int) -> Ru
     return back
 
 
-async def test_the_leader_supplies_a_follower_with_damage_above_its_manifest(
+async def test_the_leader_supplies_a_follower_with_corruption_above_its_manifest(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster(tmp_path) as running:
@@ -86,8 +86,8 @@ async def test_the_leader_supplies_a_follower_with_damage_above_its_manifest(
         flip(path, len(whole.rstrip(b"\0")) - 5)
         await write_rows(leading, range(200, 300))
         back = await _comes_back(running, stopped, 300)
-        [told] = [r.getMessage() for r in caplog.records if "does not campaign until" in r.getMessage()]
-        assert str(path) in told and "entries" in told
+        [warning] = [r.getMessage() for r in caplog.records if "does not campaign until" in r.getMessage()]
+        assert str(path) in warning and "entries" in warning
         assert back.node.gauges()["corruption_total"] == {("log", "set_aside"): 1}
         assert back.node.gauges()["voting_floor"] == 0
         [copy] = (tmp_path / node_id / "aside").rglob("*.torn")
@@ -120,7 +120,7 @@ async def test_a_follower_whose_log_ends_early_votes_again_after_a_later_leader(
         assert back.node.replica is not None and back.node.replica.raft.term > term
 
 
-async def test_a_sole_voter_with_damage_above_its_manifest_refuses_and_changes_nothing(
+async def test_a_sole_voter_with_corruption_above_its_manifest_refuses_and_changes_nothing(
     tmp_path: Path,
 ) -> None:
     config = config_of(tmp_path)
@@ -134,7 +134,7 @@ async def test_a_sole_voter_with_damage_above_its_manifest_refuses_and_changes_n
     assert "neumann-admin restore" in failure.value.remedy and path.read_bytes() == corrupt
 
 
-async def test_a_sole_voter_with_damage_below_its_manifest_goes_on(tmp_path: Path) -> None:
+async def test_a_sole_voter_with_corruption_below_its_manifest_continues(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     async with one_node(config) as node:
         await write_rows(node, range(50))

@@ -128,7 +128,7 @@ class _NoScratch(RealDisk):
         super().make_dirs(path)
 
 
-async def test_a_member_without_room_for_a_snapshot_goes_on(
+async def test_a_member_without_space_for_a_snapshot_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: a full disk while a snapshot was fetched ended the running follower (R9)."""
@@ -158,7 +158,7 @@ def _bad_sector(*_: object) -> dict[str, Any]:
     raise OSError(errno.EIO, "it can't be read now")
 
 
-async def test_a_member_goes_on_when_the_leader_can_not_read_its_own_snapshot(
+async def test_a_member_continues_when_the_leader_can_not_read_its_own_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: a bad sector on the leader's disk ended the follower that fetched the snapshot."""

@@ -136,7 +136,7 @@ async def test_a_failed_audit_is_repeated(tmp_path: Path, monkeypatch: pytest.Mo
         assert not node.failed.done()
 
 
-async def test_publishing_waits_for_room_on_a_full_disk(tmp_path: Path) -> None:
+async def test_publishing_waits_for_space_on_a_full_disk(tmp_path: Path) -> None:
     """Bug: a disk that was full for a moment while a snapshot was published stopped the node (R9)."""
     env = real_env()
     env.disk = disk = _FullDisk()
@@ -152,7 +152,7 @@ async def test_publishing_waits_for_room_on_a_full_disk(tmp_path: Path) -> None:
         assert publish.open_published(disk, f"{node.paths.snapshots}/{made['id']}").tables
 
 
-async def test_a_snapshot_that_waits_for_room_keeps_its_tables(tmp_path: Path) -> None:
+async def test_a_snapshot_that_waits_for_space_keeps_its_tables(tmp_path: Path) -> None:
     """Bug: if two newer snapshots were made meanwhile, and its tables were merged away, publishing it ended
     the node."""
     env = real_env()
@@ -179,7 +179,7 @@ async def test_a_snapshot_that_waits_for_room_keeps_its_tables(tmp_path: Path) -
         await node.stop()
 
 
-async def test_writes_go_on_after_a_flush_while_a_snapshot_waits_for_room(
+async def test_writes_continue_after_a_flush_while_a_snapshot_waits_for_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: writes that waited for a flush went on only when a snapshot was published."""

@@ -132,7 +132,7 @@ async def test_one_question_serves_all_waiting_reads(desk: Desk) -> None:
     assert all(one.done() for one in later) and barrier.done()
 
 
-async def test_an_earlier_question_does_not_answer_a_read(desk: Desk) -> None:
+async def test_an_earlier_request_does_not_serve_a_read(desk: Desk) -> None:
     """The index in that answer may be older than a write that was acknowledged before the read came."""
     early = desk.read()
     await turn()
@@ -164,7 +164,7 @@ async def test_a_failed_question_is_repeated(desk: Desk, error: NeumannError) ->
     assert read.done() and joined.done()
 
 
-async def test_a_read_that_times_out_without_a_leader_says_why(
+async def test_a_read_that_times_out_without_a_leader_reports_why(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reader, "LEADER_WAIT_S", 0.05)

@@ -92,7 +92,7 @@ async def with_a_snapshot(running: list[Running]) -> Running:
     return next(one for one in running if not leads(one.node))
 
 
-async def test_a_read_that_meets_a_damaged_block_waits_for_a_peers_copy(
+async def test_a_read_that_meets_a_corrupt_block_waits_for_a_peers_copy(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster(tmp_path) as running:
@@ -112,7 +112,7 @@ async def test_a_read_that_meets_a_damaged_block_waits_for_a_peers_copy(
         assert str(path) in line and "offset" in line
 
 
-async def test_a_scan_over_several_damaged_tables_waits_for_each(tmp_path: Path) -> None:
+async def test_a_scan_over_several_corrupt_tables_waits_for_each(tmp_path: Path) -> None:
     """Bug: the second damaged table ended the scan with `corrupt`, although the peers had it too."""
     async with cluster(tmp_path) as running:
         await with_a_snapshot(running)
@@ -174,9 +174,9 @@ async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> 
             flip(path, 90)
         assert node.scrub(begin=True)["running"]
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
-        said = node.scrub()
-        assert (said["damaged"], said["unrepaired"]) == (3, 0) and said["last_success"]
-        assert {entry["path"] for entry in said["damage"]} == {str(path) for path in corrupt}
+        report = node.scrub()
+        assert (report["damaged"], report["unrepaired"]) == (3, 0) and report["last_success"]
+        assert {entry["path"] for entry in report["damage"]} == {str(path) for path in corrupt}
         assert [path.read_bytes() for path in corrupt] == good
         assert node.gauges()["scrub_last_success_timestamp_seconds"] > 0
         node.scrub(begin=True)
@@ -195,14 +195,14 @@ async def test_an_uncommitted_segment_repairs_nothing(tmp_path: Path) -> None:
         for peer in peers:
             write_stale(peer)
         flip(path, 90)
-        said = await scrubbed(follower.node)
-        assert [(e["path"], e["outcome"]) for e in said["damage"]] == [(str(path), "unrepaired")]
+        report = await scrubbed(follower.node)
+        assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(path), "unrepaired")]
         assert path.read_bytes()[91:] == good[91:], "it is as it was"
         peers[0].write_bytes(good)
         assert (await scrubbed(follower.node))["unrepaired"] == 0 and path.read_bytes() == good
         write_stale(path)
-        said = await scrubbed(follower.node)
-        assert (said["damaged"], said["unrepaired"]) == (1, 0) and path.read_bytes() == good
+        report = await scrubbed(follower.node)
+        assert (report["damaged"], report["unrepaired"]) == (1, 0) and path.read_bytes() == good
 
 
 def unreadable(patch: pytest.MonkeyPatch, *paths: Path) -> None:
@@ -217,7 +217,7 @@ def unreadable(patch: pytest.MonkeyPatch, *paths: Path) -> None:
     patch.setattr(RealFile, "pread", read)
 
 
-async def test_a_read_error_is_damage_and_does_not_end_the_pass(
+async def test_a_read_error_is_corruption_and_does_not_end_the_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: one read error ended the pass. Nothing was reported as damaged, and the rest was not read."""
@@ -228,10 +228,10 @@ async def test_a_read_error_is_damage_and_does_not_end_the_pass(
         flip(table, 100)
         with monkeypatch.context() as patch:
             unreadable(patch, first)
-            said = await scrubbed(node)
-        assert {one["path"] for one in said["damage"]} >= {str(first), str(table)}
-        assert "Input/output error" in said["damage"][0]["error"] and first.exists()
-        assert said["damaged"] == said["unrepaired"] >= 2 and not said["last_success"]
+            report = await scrubbed(node)
+        assert {one["path"] for one in report["damage"]} >= {str(first), str(table)}
+        assert "Input/output error" in report["damage"][0]["error"] and first.exists()
+        assert report["damaged"] == report["unrepaired"] >= 2 and not report["last_success"]
         flip(table, 100)
         assert (await scrubbed(node))["damaged"] == 0
 
@@ -245,9 +245,9 @@ async def test_an_unreadable_file_is_fetched_from_a_peer(
         node_id = follower.node.config.node.id
         bad = [sealed(tmp_path, node_id)[0], tables(tmp_path, node_id)[0]]
         unreadable(monkeypatch, *bad)
-        said = await scrubbed(follower.node)
-        outcomes = {one["path"]: one["outcome"] for one in said["damage"]}
-        assert (said["unrepaired"], outcomes) == (0, {str(path): "repaired" for path in bad})
+        report = await scrubbed(follower.node)
+        outcomes = {one["path"]: one["outcome"] for one in report["damage"]}
+        assert (report["unrepaired"], outcomes) == (0, {str(path): "repaired" for path in bad})
         assert (await scrubbed(follower.node))["damaged"] == 0
 
 
@@ -259,9 +259,9 @@ async def test_a_missing_table_is_noticed_and_fetched(tmp_path: Path) -> None:
         path = tables(tmp_path, node_id)[0]
         good = path.read_bytes()
         path.unlink()
-        said = await scrubbed(follower.node)
-        assert [(one["path"], one["outcome"]) for one in said["damage"]] == [(str(path), "repaired")]
-        assert path.read_bytes() == good and said["unrepaired"] == 0
+        report = await scrubbed(follower.node)
+        assert [(one["path"], one["outcome"]) for one in report["damage"]] == [(str(path), "repaired")]
+        assert path.read_bytes() == good and report["unrepaired"] == 0
 
 
 async def test_a_repair_does_not_bring_back_a_dropped_segment(tmp_path: Path) -> None:
@@ -312,9 +312,9 @@ async def test_a_segment_that_is_dropped_during_a_scrub_is_not_reported(tmp_path
             return replica.retention.drop_segment(oldest.name)
 
         replica.repair.segments.read = while_it_is_read  # type: ignore[method-assign]
-        said = await scrubbed(node)
-        assert not said["damaged"] and not oldest.exists() and newest.exists()
-        assert [told.partition(": ")[0] for told in said["not_read"]] == [replica.wal.segments()[-1].path]
+        report = await scrubbed(node)
+        assert not report["damaged"] and not oldest.exists() and newest.exists()
+        assert [entry.partition(": ")[0] for entry in report["not_read"]] == [replica.wal.segments()[-1].path]
 
 
 async def test_a_silent_peer_is_asked_last_and_briefly(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def _answered_with(answer: object, env: Env) -> None:
 
 
 @pytest.mark.parametrize("answer", [None, 7], ids=repr)
-async def test_a_malformed_answer_of_a_peer_ends_the_repair(tmp_path: Path, answer: object) -> None:
+async def test_a_malformed_reply_of_a_peer_ends_the_repair(tmp_path: Path, answer: object) -> None:
     """Bug: the repair ended without a word. A read was never answered, and applying stood still for ever."""
     async with cluster(tmp_path) as running:
         follower = (await with_a_snapshot(running)).node
@@ -92,7 +92,7 @@ async def test_waiting_reads_hear_that_the_repair_has_stopped(tmp_path: Path, tu
     """Bug: work that waited for a repair was forgotten, so a get during an install or a rejoin was never
     answered. Coroutines that awaited a repair were cancelled, although nobody had cancelled them."""
     async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
-        told: list[tuple[Any, BaseException | None]] = []
+        results: list[tuple[Any, BaseException | None]] = []
 
         def read() -> Any:
             raise corruption
@@ -100,25 +100,25 @@ async def test_waiting_reads_hear_that_the_repair_has_stopped(tmp_path: Path, tu
         async def reading() -> Any:
             raise corruption
 
-        repair.submit(_AtOnce(), read, lambda *said: told.append(said))
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
         awaiting = asyncio.create_task(repair.read_with_repair(reading))
         for _ in range(turns):
             await asyncio.sleep(0)
         await repair.stop()
-        [(_, error)] = told
+        [(_, error)] = results
         assert isinstance(error, Unavailable)
         with pytest.raises(NeumannError) as failure:
             await awaiting
         assert isinstance(failure.value, Unavailable if turns else Corrupt)
-        repair.submit(_AtOnce(), read, lambda *said: told.append(said))
-        assert told[1:] == [(None, corruption)], "and who comes later"
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+        assert results[1:] == [(None, corruption)], "and who comes later"
 
 
 async def test_waiting_reads_hear_of_an_unexpected_error(tmp_path: Path) -> None:
     """Bug: only neumann's own errors and those of the system ended the waiting. Any other error was only
     logged."""
     async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
-        told: list[tuple[Any, BaseException | None]] = []
+        results: list[tuple[Any, BaseException | None]] = []
         planted = ValueError("planted")
 
         async def fails(_: _CorruptFile, __: str) -> None:
@@ -128,9 +128,9 @@ async def test_waiting_reads_hear_of_an_unexpected_error(tmp_path: Path) -> None
             raise corruption
 
         repair._fetch = fails  # type: ignore[method-assign]
-        repair.submit(_AtOnce(), read, lambda *said: told.append(said))
-        await until(lambda: bool(told), "it is told")
-        assert told == [(None, planted)]
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+        await until(lambda: bool(results), "it is told")
+        assert results == [(None, planted)]
         await repair.stop()
 
 
@@ -153,10 +153,10 @@ async def test_a_read_waits_for_the_repair_of_several_files(tmp_path: Path) -> N
             return read()
 
         async def submitted() -> tuple[Any, BaseException | None]:
-            told: list[tuple[Any, BaseException | None]] = []
-            repair.submit(_AtOnce(), read, lambda *said: told.append(said))
-            await until(lambda: bool(told), "it is told")
-            return told[0]
+            results: list[tuple[Any, BaseException | None]] = []
+            repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+            await until(lambda: bool(results), "it is told")
+            return results[0]
 
         repair._fetch = fetched  # type: ignore[method-assign]
         files, again = list(corrupt), ""

@@ -87,13 +87,13 @@ class _NoHistory(RealDisk):
         return super().open(path, write=write, create=create)
 
 
-async def test_the_archiver_reports_an_error_and_goes_on(tmp_path: Path) -> None:
+async def test_the_archiver_reports_an_error_and_continues(tmp_path: Path) -> None:
     """Bug: the archiver's task ended without a word, and only the lag showed it."""
     (tmp_path / "archive").mkdir()
     env = real_env()
     env.disk = disk = _NoHistory()
     config = config_of(tmp_path, archive_command=f"cp %p {tmp_path}/archive/%f")
-    with unhandled_errors() as told:
+    with unhandled_errors() as errors:
         async with one_node(config, env) as node:
             assert node.replica is not None
             status = node.replica.archiving.archiver.status
@@ -101,4 +101,4 @@ async def test_the_archiver_reports_an_error_and_goes_on(tmp_path: Path) -> None
             assert status.failures
             disk.is_full = False
             await until(lambda: list((tmp_path / "archive").glob("*.history")) != [], "it goes on")
-    assert not told
+    assert not errors

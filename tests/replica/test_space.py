@@ -19,14 +19,14 @@ def _say(node: Node, free_bytes: int | None) -> None:
     assert replica is not None
     real = type(replica).status
 
-    def told() -> object:
+    def reported() -> object:
         status = real(replica)
         return status if free_bytes is None else status._replace(free_bytes=free_bytes)
 
-    replica.status = told  # type: ignore[assignment]
+    replica.status = reported  # type: ignore[assignment]
 
 
-async def test_writes_wait_for_room_on_a_majority(tmp_path: Path) -> None:
+async def test_writes_wait_for_space_on_a_majority(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leading = next(one.node for one in running if leads(one.node))
         first, second = (one.node for one in running if one.node is not leading)

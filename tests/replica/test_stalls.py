@@ -189,7 +189,7 @@ async def test_a_full_disk_of_the_leader_alone(tmp_path: Path, caplog: pytest.Lo
         await _another_leads(running, leader, caplog)
 
 
-async def test_a_slow_leader_goes_on_leading(tmp_path: Path) -> None:
+async def test_a_slow_leader_continues_leading(tmp_path: Path) -> None:
     """Each write waits for the disk, but none of them as long as the limit."""
     async with three_nodes(tmp_path) as (running, doors):
         leader = _leader(running)

@@ -42,7 +42,7 @@ async def _with_a_merge(root: Path) -> AsyncIterator[Node]:
         yield node
 
 
-async def test_a_damaged_table_that_only_an_older_manifest_names_is_dropped(tmp_path: Path) -> None:
+async def test_a_corrupt_table_that_only_an_older_manifest_names_is_dropped(tmp_path: Path) -> None:
     """Bug: after an install, a member kept tables of its older manifest that no other node had any more.
     Damage in one of them was reported for ever, with `rejoin` as the remedy."""
     async with _with_a_merge(tmp_path) as node:
@@ -52,8 +52,8 @@ async def test_a_damaged_table_that_only_an_older_manifest_names_is_dropped(tmp_
         superseded = [names.table_name(r.digest) for r in older.tables if r.digest not in known]
         flip(store / superseded[0], 100)
         flip(store / superseded[1], 100)
-        said = await scrubbed(node)
-        outcomes = {entry["path"]: entry["outcome"] for entry in said["damage"]}
+        report = await scrubbed(node)
+        outcomes = {entry["path"]: entry["outcome"] for entry in report["damage"]}
         assert outcomes[str(store / superseded[0])] == outcomes[str(store / superseded[1])] == "dropped"
         assert not any((store / name).exists() for name in superseded[:2])
         assert node.gauges()["corruption_total"]["table", "dropped"] == 2
@@ -62,15 +62,15 @@ async def test_a_damaged_table_that_only_an_older_manifest_names_is_dropped(tmp_
         await node.snapshot()
 
 
-async def test_a_damaged_snapshot_that_no_peer_can_repair_is_set_aside(tmp_path: Path) -> None:
+async def test_a_corrupt_snapshot_that_no_peer_can_repair_is_set_aside(tmp_path: Path) -> None:
     """Bug: the snapshot stayed in the list as complete, and a restore to that time would have begun with
     it."""
     async with _with_a_merge(tmp_path) as node:
         published = tmp_path / "n1/raft/snapshots"
         manifest = next(path for path in sorted(published.glob("*-*/manifest")) if path.parent.name != "0-0")
         flip(manifest, 90)
-        said = await scrubbed(node)
-        assert [(e["path"], e["outcome"]) for e in said["damage"]] == [(str(manifest), "set_aside")]
+        report = await scrubbed(node)
+        assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(manifest), "set_aside")]
         assert not manifest.parent.exists()
         [kept] = (tmp_path / "n1/aside").glob(f"*/{manifest.parent.name}")
         assert (kept / "manifest").exists() and (await scrubbed(node))["damaged"] == 0
@@ -97,8 +97,8 @@ async def test_a_snapshot_that_is_being_copied_in_stays(tmp_path: Path) -> None:
             (published / snapshot_id / table.name).write_bytes(table.read_bytes()[:-20])
         (published / "3-1").mkdir()
         (published / "3-1" / table.name).write_bytes(table.read_bytes()[:-20])
-        said = await scrubbed(node)
-        assert said["unrepaired"] == 6 and {e["outcome"] for e in said["damage"]} == {"unrepaired"}
+        report = await scrubbed(node)
+        assert report["unrepaired"] == 6 and {e["outcome"] for e in report["damage"]} == {"unrepaired"}
         assert all((published / snapshot_id / table.name).exists() for snapshot_id in (*brought, "3-1"))
 
 
@@ -119,7 +119,7 @@ async def test_a_file_that_was_removed_meanwhile_does_not_end_the_pass(tmp_path:
         assert not list((tmp_path / "n1/aside").iterdir())
 
 
-async def test_damage_does_not_end_the_scrub_after_a_failed_merge_or_beside_a_newer_manifest(
+async def test_corruption_does_not_end_the_scrub_after_a_failed_merge_or_beside_a_newer_manifest(
     tmp_path: Path,
 ) -> None:
     """Bug: in these cases nobody can say whether a table is still needed. The question ended the scrub
@@ -169,9 +169,11 @@ async def test_an_older_manifest_without_its_tables_is_dropped(tmp_path: Path) -
         gone = [store / names.table_name(r.digest) for r in older.tables if r.digest not in known]
         for path in gone:
             path.unlink()
-        said = await scrubbed(node)
-        found = {one["path"]: one["outcome"] for one in said["damage"] if Path(one["path"]).parent == store}
-        assert list(found.values()) == ["dropped"] and set(found) <= set(map(str, gone))
+        report = await scrubbed(node)
+        outcomes = {
+            one["path"]: one["outcome"] for one in report["damage"] if Path(one["path"]).parent == store
+        }
+        assert list(outcomes.values()) == ["dropped"] and set(outcomes) <= set(map(str, gone))
         assert manifests.kept_manifests(RealDisk(), str(store)) == [newest]
         assert (await scrubbed(node))["damaged"] == 0
 
@@ -183,8 +185,8 @@ async def test_an_incomplete_snapshot_is_set_aside_after_the_copying_has_ended(t
         published = sorted((tmp_path / "n1/raft/snapshots").glob("[1-9]*-*/*.table"))
         lost = min(published, key=lambda path: names.parse_snapshot(path.parent.name) or (0, 0))
         lost.unlink()
-        said = await scrubbed(node)
-        assert [(one["path"], one["outcome"]) for one in said["damage"]] == [(str(lost), "unrepaired")]
+        report = await scrubbed(node)
+        assert [(one["path"], one["outcome"]) for one in report["damage"]] == [(str(lost), "unrepaired")]
         assert lost.parent.exists(), "somebody may be copying it, or deleting it"
         os.utime(lost.parent, (0, 0))
         assert (await scrubbed(node))["damage"][0]["outcome"] == "set_aside"
@@ -196,8 +198,8 @@ async def test_files_that_the_newest_manifest_needs_stay(tmp_path: Path) -> None
         assert node.replica is not None
         name = names.table_name(node.replica.store.manifest.tables[0].digest)
         flip(tmp_path / "n1/store" / name, 100)
-        said = await scrubbed(node)
-        assert said["unrepaired"] >= 1 and (tmp_path / "n1/store" / name).exists()
+        report = await scrubbed(node)
+        assert report["unrepaired"] >= 1 and (tmp_path / "n1/store" / name).exists()
 
 
 async def test_nothing_is_dropped_during_a_copy(tmp_path: Path) -> None:
@@ -210,7 +212,7 @@ async def test_nothing_is_dropped_during_a_copy(tmp_path: Path) -> None:
         assert (await scrubbed(node))["unrepaired"] == 0 and not manifest.exists()
 
 
-async def test_a_damaged_segment_that_nobody_needs_is_dropped(tmp_path: Path) -> None:
+async def test_a_corrupt_segment_that_nobody_needs_is_dropped(tmp_path: Path) -> None:
     """Bug: the node kept the log only for followers, and its peers had dropped theirs. The damage was
     reported for ever."""
     async with one_node(config_of(tmp_path)) as node:
@@ -220,8 +222,8 @@ async def test_a_damaged_segment_that_nobody_needs_is_dropped(tmp_path: Path) ->
         made = await node.snapshot()
         first, second, *_ = sorted((tmp_path / "n1/raft/wal").iterdir())
         flip(second, 70)
-        said = await scrubbed(node)
-        assert [(e["path"], e["outcome"]) for e in said["damage"]] == [(str(second), "dropped")]
+        report = await scrubbed(node)
+        assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(second), "dropped")]
         await until(lambda: not first.exists() and not second.exists(), "they are gone")
         assert node.replica is not None and node.replica.wal.base.index == made["index"]
         await write_rows(node, range(100, 150), "x" * 50)

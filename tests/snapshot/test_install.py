@@ -302,7 +302,7 @@ def test_a_file_that_fails_its_check_is_fetched_again(leader: Leader) -> None:
     check_installed(disk, leader.cluster.manifest)
 
 
-def test_tables_that_are_here_are_reused_unless_they_are_damaged(leader: Leader) -> None:
+def test_tables_that_are_here_are_reused_unless_they_are_corrupt(leader: Leader) -> None:
     disk, manifest = leader.cluster.disk, leader.cluster.manifest
     assert isinstance(disk, SimDisk)
     old = "/joiner/aside/x/store"
@@ -329,7 +329,7 @@ def test_a_table_that_rotted_here_gives_way_to_the_one_that_was_fetched(leader: 
     assert not [left for left in disk.list(JOINER.store) if left.endswith(names.TEMPORARY)]
 
 
-def test_damage_on_the_way_is_never_placed(leader: Leader) -> None:
+def test_corruption_in_transit_is_never_installed(leader: Leader) -> None:
     """An answer that was not bytes ended in a TypeError, or became that many zeros."""
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)

@@ -40,7 +40,7 @@ def test_old_ones_go_but_three() -> None:
     assert gone(old, Policy(keep_newest=0)) == [f"{n}-1" for n in range(9)]
 
 
-def test_an_asked_one_stays_a_day() -> None:
+def test_a_requested_one_stays_a_day() -> None:
     others = [published(100 + n, n) for n in range(3)]
     for age, stays in ((DAY - 1, True), (DAY, False)):
         policy = Policy(keep_hourly_days=0)
@@ -56,7 +56,7 @@ def test_a_clock_that_jumps_ages_no_snapshot() -> None:
     assert ages.of([before[-1], ahead], 103 * HOUR) == {"9-1": 3 * HOUR, "10-1": 2 * HOUR}
 
 
-def test_an_incomplete_one_never_takes_the_place_of_a_complete_one() -> None:
+def test_an_incomplete_one_never_displaces_a_complete_one() -> None:
     snapshots = [published(9, 10 * DAY, complete=False), published(8, 10 * DAY + 1)]
     assert "8-1" not in gone(snapshots, Policy(keep_newest=1, keep_hourly_days=365))
     assert gone([published(9, 10 * DAY, complete=False)]) == []

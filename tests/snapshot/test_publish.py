@@ -120,7 +120,7 @@ def test_a_snapshot_of_another_cluster_under_the_same_name_is_not_taken_for_the_
     assert Path(paths.snapshots, "10-1.3").read_bytes() == b"a note"
 
 
-def test_every_crash_point_leaves_a_whole_snapshot_or_none() -> None:
+def test_every_crash_point_leaves_a_complete_snapshot_or_none() -> None:
     paths = Paths("/n1")
     model = SimDisk()
     manifest = snapshot(model, paths, 10)
@@ -182,7 +182,7 @@ def test_copies_as_people_make_them_are_recognised(paths: Paths, tmp_path: Path)
         open_published(DISK, str(named))
 
 
-def test_a_damaged_table_or_manifest_is_found(paths: Paths) -> None:
+def test_a_corrupt_table_or_manifest_is_found(paths: Paths) -> None:
     directory = Path(publish(DISK, paths, snapshot(DISK, paths, 10)))
     for path in sorted(directory.iterdir()):
         good = path.read_bytes()

@@ -50,7 +50,7 @@ def test_a_row_larger_than_the_cache_is_not_kept() -> None:
     assert cache.get(ROW) is None
 
 
-def test_a_kept_row_is_answered_on_the_loop(tmp_path: Path) -> None:
+def test_a_kept_row_is_served_on_the_loop(tmp_path: Path) -> None:
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
     assert store.peek(ROW) is COLD

@@ -336,7 +336,7 @@ def _damaged(name: str) -> Corrupt:
         ([_damaged("a"), _damaged("b"), _damaged("a"), _damaged("a")], False),
     ],
 )
-def test_a_job_runs_again_if_its_helper_died_or_damage_was_repaired(
+def test_a_job_runs_again_if_its_helper_died_or_corruption_was_repaired(
     failures: list[Exception], ends: bool
 ) -> None:
     """The third damaged input stopped the node, although a peer had each of the files."""

@@ -75,7 +75,7 @@ async def test_a_flush_of_nothing_makes_no_table(tmp_path: Path, jobs: RealJobs)
     assert [path.name for path in tmp_path.iterdir()] == ["log"]
 
 
-async def test_a_flush_checks_that_it_got_the_log_it_asked_for(tmp_path: Path, jobs: RealJobs) -> None:
+async def test_a_flush_checks_that_it_got_the_log_it_requested(tmp_path: Path, jobs: RealJobs) -> None:
     log = Log(HISTORY.base)
     for key in "abc":
         puts(log, key)
@@ -128,7 +128,7 @@ async def test_merge(tmp_path: Path, jobs: RealJobs, drop_tombstones: bool) -> N
         await jobs.run(MERGE, params)
 
 
-async def test_a_merge_refuses_damage_and_leaves_no_table(tmp_path: Path, jobs: RealJobs) -> None:
+async def test_a_merge_refuses_corruption_and_leaves_no_table(tmp_path: Path, jobs: RealJobs) -> None:
     refs, _ = some_tables(tmp_path, 2)
     path = tmp_path / names.table_name(refs[0].digest)
     data = bytearray(path.read_bytes())

@@ -43,7 +43,7 @@ def test_two_are_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("corruption", ["manifest", "table"])
-def test_a_manifest_that_is_damaged_or_lacks_a_table_is_skipped(tmp_path: Path, corruption: str) -> None:
+def test_a_manifest_that_is_corrupt_or_lacks_a_table_is_skipped(tmp_path: Path, corruption: str) -> None:
     older, newest = written(tmp_path, 9, 10)
     if corruption == "table":
         gone = tmp_path / names.table_name(newest.tables[0].digest)

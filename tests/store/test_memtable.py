@@ -58,7 +58,7 @@ def test_the_first_reader_finds_every_row(seed: int) -> None:
     assert frozen.rows == rows and list(frozen.columns.keys) == sorted(rows)
 
 
-def test_lanes_read_while_the_event_loop_writes() -> None:
+def test_io_threads_read_while_the_event_loop_writes() -> None:
     """The rows of older frames must never come over those of newer ones."""
     rng = random.Random(1)
     for _ in range(20):

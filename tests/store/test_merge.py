@@ -17,8 +17,8 @@ from tests.support.rows import Rows, in_order, live, pairs, some_rows
 def cut(rng: random.Random, rows: Rows, reverse: bool) -> Iterator[Columns]:
     """The rows in runs of random length, as a source returns them."""
     columns = sorted_columns(rows)
-    places = sorted({0, len(rows), *rng.choices(range(len(rows) + 1), k=rng.randrange(8))})
-    runs = [columns.cut(a, b) for a, b in itertools.pairwise(places)]
+    positions = sorted({0, len(rows), *rng.choices(range(len(rows) + 1), k=rng.randrange(8))})
+    runs = [columns.cut(a, b) for a, b in itertools.pairwise(positions)]
     return reversed(runs) if reverse else iter(runs)
 
 

@@ -102,15 +102,15 @@ def test_the_format_is_frozen(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("read", [Table.verify, Table.check])
-def test_every_damaged_byte_is_found(tmp_path: Path, read: Callable[[Table], None]) -> None:
+def test_every_corrupt_byte_is_found(tmp_path: Path, read: Callable[[Table], None]) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(4), 12), 100)
     data = bytearray(path.read_bytes())
-    for place in range(len(data)):
-        data[place] ^= 1 << place % 8
+    for position in range(len(data)):
+        data[position] ^= 1 << position % 8
         path.write_bytes(data)
         with pytest.raises((Corrupt, FormatTooNew), match=path.name):
             read(Table(DISK, str(path), ref))
-        data[place] ^= 1 << place % 8
+        data[position] ^= 1 << position % 8
 
 
 @pytest.mark.parametrize("keep", [0, 7, 8, 60, 111, -105, -104, -1])
@@ -121,7 +121,7 @@ def test_a_short_file_is_found(tmp_path: Path, keep: int) -> None:
         Table(DISK, str(path), ref)
 
 
-def test_a_damaged_block_is_not_served_and_its_neighbours_are(tmp_path: Path) -> None:
+def test_a_corrupt_block_is_not_served_and_its_neighbours_are(tmp_path: Path) -> None:
     rows = some_rows(random.Random(5), 40)
     ref, path = write(tmp_path, rows, 200)
     data = bytearray(path.read_bytes())
@@ -143,7 +143,7 @@ def test_another_table_under_this_name_is_refused(tmp_path: Path) -> None:
         Table(DISK, str(path), ref)
 
 
-def test_a_later_format_is_told_apart_from_damage(tmp_path: Path) -> None:
+def test_a_later_format_is_distinguished_from_corruption(tmp_path: Path) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(6), 5))
     data = path.read_bytes().replace(b"NEUTAB01", b"NEUTAB02")
     crc = crc32c(data[-FOOTER_BYTES:-12] + data[-8:])
@@ -213,7 +213,7 @@ def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
         table.verify()
 
 
-def test_a_damaged_filter_rules_nothing_out(tmp_path: Path) -> None:
+def test_a_corrupt_filter_rules_nothing_out(tmp_path: Path) -> None:
     rows = some_rows(random.Random(9), 40)
     ref, path = write(tmp_path, rows, 100_000)
     data = bytearray(path.read_bytes())
@@ -236,7 +236,7 @@ def test_the_cache_stays_within_its_bytes_and_keeps_what_is_used(tmp_path: Path)
     assert peek(table, sorted(rows)[len(rows) // 2]) is COLD
 
 
-def test_prints_make_room_for_newer_ones(tmp_path: Path) -> None:
+def test_fingerprints_make_space_for_newer_ones(tmp_path: Path) -> None:
     """The room is for the prints of about two filters, and the table has five."""
     rows: Rows = {f"t\0{number:06d}": (b"v" * 40, number, number) for number in range(2000)}
     ref, path = write(tmp_path, rows, 400)

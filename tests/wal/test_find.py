@@ -22,7 +22,7 @@ def bench() -> Bench:
 
 @pytest.mark.parametrize("manifest", [8, 9, 10, 13])
 @pytest.mark.parametrize("corruption", ["header", "gone"])
-def test_a_damaged_segment_before_the_manifests_is_left_out(
+def test_a_corrupt_segment_before_the_manifests_is_left_out(
     bench: Bench, manifest: int, corruption: str
 ) -> None:
     first, second, third = paths(bench)
@@ -39,7 +39,7 @@ def test_a_damaged_segment_before_the_manifests_is_left_out(
     assert [segment.path for segment in bench.log.segments()] == [third]
 
 
-def test_the_log_resumes_at_the_manifests_point_after_damage_in_the_same_segment(bench: Bench) -> None:
+def test_the_log_resumes_at_the_manifests_point_after_corruption_in_the_same_segment(bench: Bench) -> None:
     """Flips each byte before the manifest's point in its file, except in bodies, which the scrub reads."""
     bench.recover()
     bench.append("..", term=2)
@@ -82,7 +82,9 @@ def sealed_at_the_manifest(bench: Bench, behind: str) -> tuple[str, int, int]:
 
 
 @pytest.mark.parametrize("behind", ["gone", "empty"])
-def test_a_seal_at_the_manifests_point_ends_its_segment_even_after_damage(bench: Bench, behind: str) -> None:
+def test_a_seal_at_the_manifests_point_ends_its_segment_even_after_corruption(
+    bench: Bench, behind: str
+) -> None:
     """Bug: if the next segment was not there yet, the log continued in the sealed file, after its seal. No
     other node had a file like that, so damage in it could not be repaired."""
     path, _, end = sealed_at_the_manifest(bench, behind)
@@ -109,15 +111,15 @@ def test_whether_a_segment_was_sealed_at_the_manifests_point_is_not_guessed(benc
     path, offset, end = sealed_at_the_manifest(bench, "empty")
     disk = bench.disk
     assert isinstance(disk, SimDisk)
-    for place in range(offset, offset + 48) if at == "header" else range(offset + 48, end):
+    for position in range(offset, offset + 48) if at == "header" else range(offset + 48, end):
         bench.disk = disk.fork()
-        bench.disk.flip(path, place, 0)
+        bench.disk.flip(path, position, 0)
         bench.mark_file = Bench(bench.disk).mark_file
         bench.recover()
         assert bench.log.base == bench.manifest_point
         assert [segment.first_index for segment in bench.log.segments()] == [9, 15]
         bench.disk = disk.fork()
-        bench.disk.flip(path, place, 0)
+        bench.disk.flip(path, position, 0)
         bench.disk.unlink(f"{bench.wal}/{names.segment_name(TIMELINE, 15)}")
         bench.mark_file = Bench(bench.disk).mark_file
         refused(bench, "can't be resumed after it")

@@ -145,7 +145,7 @@ def test_programmer_errors_are_caught(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("after", "last"), [(0, 2), (2, 4), (-1, 1), (3, 5), (7, 9), (0, 9)])
-def test_a_range_that_is_not_whole_frames_is_refused(bench: Bench, after: int, last: int) -> None:
+def test_a_range_that_is_not_complete_frames_is_refused(bench: Bench, after: int, last: int) -> None:
     bench.append(".3S.")
     with pytest.raises(Unavailable, match="not complete frames"):
         bench.log.read(after, last)
@@ -207,7 +207,7 @@ def test_the_tail_cache_is_bounded_and_keeps_what_is_not_durable(bench: Bench) -
     assert bench.held() == bench.staged
 
 
-def test_dropping_whole_sealed_segments(bench: Bench) -> None:
+def test_dropping_complete_sealed_segments(bench: Bench) -> None:
     bench.append("..S..S..S.")
     bench.mark()
     assert bench.log.drop_before(2) is None
@@ -259,7 +259,7 @@ def test_files_before_the_base_are_dropped_with_the_log(bench: Bench) -> None:
     assert bench.disk.list(bench.wal) == [bench.log.segments()[0].name]
 
 
-def test_the_next_segment_says_where_a_segment_ends(bench: Bench) -> None:
+def test_the_next_segment_shows_where_a_segment_ends(bench: Bench) -> None:
     log = bench.log
     bench.append("..S..S..S.")
     points = [segment.previous for segment in log._segments]
@@ -282,7 +282,7 @@ def test_a_read_of_a_dropped_segment_is_refused(bench: Bench) -> None:
         bench.log._read_piece(path, offset, length)
 
 
-def test_a_damaged_frame_is_never_served(bench: Bench) -> None:
+def test_a_corrupt_frame_is_never_served(bench: Bench) -> None:
     bench.append("...")
     bench.restart()
     path, offset, _ = bench.log.locate(1, 2)[0]

@@ -35,7 +35,7 @@ def bench() -> Bench:
     return three_segments()
 
 
-def test_a_whole_log(bench: Bench) -> None:
+def test_an_intact_log(bench: Bench) -> None:
     staged = bench.staged
     recovery = bench.recover()
     assert recovery.cut is None and recovery.strays == () and recovery.base == BASE
@@ -224,7 +224,7 @@ def test_an_empty_segment_that_is_missing_after_an_orderly_stop_is_made_again(be
 # The bench's log: 1, 2, S3 | 4..6, 7, S8 | 9 (the mark), 10, 11..13. Damage above the manifest:
 
 
-def test_damage_is_cut_with_a_copy_and_the_acknowledged_frames_after_it_are_known(bench: Bench) -> None:
+def test_corruption_is_cut_with_a_copy_and_the_acknowledged_frames_after_it_are_known(bench: Bench) -> None:
     path, offset, _ = bench.log.locate(6, 7)[0]
     end = bench.log.last
     assert isinstance(bench.disk, SimDisk)
@@ -395,7 +395,7 @@ def test_a_seal_without_its_next_segment_gets_one(bench: Bench) -> None:
     assert bench.log.synced == (15, SEGMENT_HEADER_BYTES, bench.log.last)
 
 
-def test_damage_below_a_durable_manifest_is_no_torn_batch_even_if_the_mark_is_late() -> None:
+def test_corruption_below_a_durable_manifest_is_no_torn_batch_even_if_the_mark_is_late() -> None:
     """The mark is up to 20 ms late. If the start falls back to the previous manifest, the damage at the
     newest one's place looks like a torn batch. The log would be cut there, without a floor."""
     disk = SimDisk()

@@ -69,7 +69,7 @@ def test_a_crash_at_every_change(is_repaired: bool) -> None:
 
 @pytest.mark.parametrize("is_repaired", [False, True])
 @pytest.mark.parametrize("corrupt", [0, 1])
-def test_the_first_write_beside_a_damaged_slot_survives_a_crash(corrupt: int, is_repaired: bool) -> None:
+def test_the_first_write_beside_a_corrupt_slot_survives_a_crash(corrupt: int, is_repaired: bool) -> None:
     """Two crashes in a row lost the vote: one slot was torn, and the start overwrote the good one first."""
     for crash_at in range(5):
         for seed in range(40):

@@ -73,7 +73,7 @@ def test_a_failed_sync_at_a_seal_is_final(part: str) -> None:
         batch.run()
 
 
-def test_no_room_for_more_frames_than_the_segment_has() -> None:
+def test_no_space_for_more_frames_than_the_segment_has() -> None:
     disk = SimDisk()
     bench = bench_on(disk)
     fill(disk, 100)
@@ -89,7 +89,7 @@ def test_no_room_for_more_frames_than_the_segment_has() -> None:
     assert bench.log.synced.point == bench.log.last and bench.held() == bench.staged
 
 
-def test_a_seal_is_durable_though_there_is_no_room_for_the_next_segment() -> None:
+def test_a_seal_is_durable_though_there_is_no_space_for_the_next_segment() -> None:
     """Bug 11: a disk that was full during a change of segments left a damaged log."""
     disk = SimDisk()
     bench = bench_on(disk)
@@ -121,7 +121,7 @@ def test_a_seal_is_durable_though_there_is_no_room_for_the_next_segment() -> Non
     assert again.staged == staged
 
 
-def test_a_stop_while_what_replaces_the_log_s_end_waits_for_room() -> None:
+def test_a_stop_while_what_replaces_the_log_s_end_waits_for_space() -> None:
     """Bug: a truncation was done, but the segment after the new frames found no room. The old end of the log
     still counted as durable. An orderly stop wrote it into the sync mark, and the next start refused the
     log."""
@@ -143,7 +143,7 @@ def test_a_stop_while_what_replaces_the_log_s_end_waits_for_room() -> None:
     assert [frame.header.term for frame in again.staged] == [1, 1, 2, 2, 2, 2]
 
 
-def test_a_restart_while_the_next_segment_waits_for_room() -> None:
+def test_a_restart_while_the_next_segment_waits_for_space() -> None:
     """Bug 11: a log that had met a full disk could not be opened again."""
     disk = SimDisk()
     bench = bench_on(disk)
@@ -160,7 +160,9 @@ def test_a_restart_while_the_next_segment_waits_for_room() -> None:
     assert len(again.disk.list(again.wal)) == 2
 
 
-def test_a_batch_that_the_lane_is_writing_does_not_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_that_the_io_thread_is_writing_does_not_wait_for_space(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The event loop looked at the queue that the lane was processing, and took a write for a full disk."""
     disk = SimDisk()
     bench = bench_on(disk)
@@ -185,7 +187,7 @@ def test_a_batch_that_the_lane_is_writing_does_not_wait_for_room(monkeypatch: py
     assert bench.log.retry_batch() is None and len(disk.list(bench.wal)) == 3
 
 
-def test_create_on_a_full_disk_says_so() -> None:
+def test_create_on_a_full_disk_reports_them_durable() -> None:
     disk = SimDisk(capacity_bytes=SEGMENT_BYTES - 1)
     with pytest.raises(DiskFull):
         Log.create(LogFiles(disk, "/wal", CLUSTER, TIMELINE), BASE, SEGMENT_BYTES)

@@ -62,11 +62,11 @@ def full(name: str, every: int, seed: int) -> bool:
         except Exception as error:
             print(f"{name}: FAILED {'; '.join(error.__notes__)}: {error!r}")
             return False
-    told = ", ".join(f"{count} {what}" for what, count in sorted(outcomes.items()))
+    counts = ", ".join(f"{count} {what}" for what, count in sorted(outcomes.items()))
     in_place = sum(is_in_place(point.change) for point in chosen)
     seconds = time.process_time() - began_s
     print(f"{name}: {len(chosen)} runs into a full disk, {in_place} in place: nothing lost, all went on")
-    print(f"{name}: runs with: {told or 'no word to anybody'}; {seconds:.0f} s of CPU")
+    print(f"{name}: runs with: {counts or 'no word to anybody'}; {seconds:.0f} s of CPU")
     return True
 
 

@@ -132,7 +132,7 @@ class Roomless(Witness):
             except (DiskFull, Unavailable, OutcomeUnknown, StorageFailed) as error:
                 if self.loop.time() > deadline_s:
                     raise
-                self._told(machine, error)
+                self._count_error(machine, error)
             await asyncio.sleep(_AGAIN_S)
 
     async def write(self, machine: Machine, count: int, value_bytes: int = 20) -> None:
@@ -144,10 +144,10 @@ class Roomless(Witness):
                 index, outcome = await self.once(machine, lambda node, c=command: node.write(c))
             except (OutcomeUnknown, StorageFailed) as error:
                 self.clients.end_unknown(operation)
-                self._told(machine, error)
+                self._count_error(machine, error)
             except (DiskFull, Unavailable) as error:
                 self.clients.end_refused(operation, str(error))
-                self._told(machine, error)
+                self._count_error(machine, error)
             else:
                 self.clients.end_write(operation, index, outcome)
                 done += 1
@@ -156,7 +156,7 @@ class Roomless(Witness):
                 raise Violation(f"writes do not go on: {self.describe()}")
             await asyncio.sleep(_AGAIN_S)
 
-    def _told(self, machine: Machine, error: BaseException) -> None:
+    def _count_error(self, machine: Machine, error: BaseException) -> None:
         """A client that hears of a full disk must find it in the metrics too."""
         self.outcomes[f"told {type(error).__name__}"] += 1
         node = machine.node

@@ -173,13 +173,13 @@ class Restart:
         frames = [f for f in seen.committed.frames if prev.index < f.header.last_index <= target]
         term = max(found.term, self._promise.term, seen.committed.last.term) + 1
         end = frames[-1].header.last_index if frames else prev.index
-        said = Append(term, prev.index, prev.term, prev.chain, end, 1, end)
+        append = Append(term, prev.index, prev.term, prev.chain, end, 1, end)
         leader = next(m for m in seen.machines if m is not seen.watched)
         leading = seen.replica(leader)
         assert leading is not None
         own = leading.identity
         payload = message.encode(
-            Envelope(own.cluster_id, own.timeline, own.node_id, own.storage_id, said),
+            Envelope(own.cluster_id, own.timeline, own.node_id, own.storage_id, append),
             b"".join(frame.data for frame in frames),
         )
         door = self._network.door(self.loop.process("leader"), own.node_id)

@@ -56,7 +56,7 @@ def point(name: str, what: str, path: str, *, lasts: bool, last: bool = False) -
     return found[-1 if last else 0]
 
 
-def test_forming_waits_for_room() -> None:
+def test_forming_waits_for_space() -> None:
     """A node that found no room while it created its cluster ended with a plain OSError."""
     for what, path in (
         ("write", "/store/0-0.manifest"),
@@ -67,14 +67,14 @@ def test_forming_waits_for_room() -> None:
         assert not world.outcomes["refused to start"]
 
 
-def test_a_start_without_room_for_its_lock_says_so() -> None:
+def test_a_start_without_space_for_its_lock_reports_it() -> None:
     """The node refused with a plain OSError. Now it says disk_full, and a service manager tries again."""
     world = run_into("alone", point("alone", "create", "/lock", lasts=True))
     assert world.outcomes["refused to start"]
 
 
 @pytest.mark.parametrize("source", ["/raft/wal", "/store/0-0.manifest", "/raft/sync-mark"])
-def test_a_join_that_was_begun_is_finished_when_there_is_room(source: str) -> None:
+def test_a_join_that_was_begun_is_finished_when_there_is_space(source: str) -> None:
     """The swap of a join found no room. The next start decided anew over half of it, and the node ended."""
     run_into("member", point("member", "rename", source, lasts=True))
 
@@ -86,7 +86,7 @@ def test_an_install_that_closed_the_member_opens_it_again(what: str) -> None:
     run_into("member", point("member", what, path, lasts=True))
 
 
-def test_a_segment_that_found_no_room_is_made_without_another_write() -> None:
+def test_a_segment_that_found_no_space_is_made_without_another_write() -> None:
     """After the last seal, the next segment was created only with the next write. Until then the sealed one
     was not archived, and archive-flush waited for ever."""
     run_into("alone", point("alone", "allocate", "/raft/wal/", lasts=True, last=True))

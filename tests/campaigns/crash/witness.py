@@ -110,16 +110,16 @@ class Witness(World):
         replica = self.replica(self.watched)
         if source != self.watched.name or replica is None:
             return
-        said = message.decode(answer).message
-        if isinstance(said, VoteReply) and not said.pre:
-            vote = (target, said.candidate) if said.granted else ("", b"")
-            self._promise(term=said.term, vote=vote)
-        elif isinstance(said, AppendReply):
-            end = replica.raft.log.end_at(said.match_index) if said.ok else None
+        decoded = message.decode(answer).message
+        if isinstance(decoded, VoteReply) and not decoded.pre:
+            vote = (target, decoded.candidate) if decoded.granted else ("", b"")
+            self._promise(term=decoded.term, vote=vote)
+        elif isinstance(decoded, AppendReply):
+            end = replica.raft.log.end_at(decoded.match_index) if decoded.ok else None
             if end is not None and end.index > self.promises_made[-1].durable.index:
-                self._promise(term=said.term, durable=end)
+                self._promise(term=decoded.term, durable=end)
             else:
-                self._promise(term=said.term)
+                self._promise(term=decoded.term)
 
     def _promise(self, term: int = 0, vote: tuple[str, bytes] = ("", b""), **fields: Any) -> None:
         """A term, and a vote in it, are never taken back. For the rest, the newest statement counts."""

@@ -96,7 +96,7 @@ MUTATIONS = (
         "        if index <= self.match_index:\n            return False\n",
         "",
         (16,),
-        ("raft/test_progress.py::test_match_never_falls_when_answers_are_reordered",),
+        ("raft/test_progress.py::test_match_never_falls_when_replies_are_reordered",),
     ),
     Mutation(
         "a late, shorter Append cuts the log",
@@ -126,7 +126,7 @@ MUTATIONS = (
         "self._state.commit_index >= self.first_index",
         "True",
         (19,),
-        (READS + "test_a_new_leader_answers_no_read_before_it_committed_in_its_term",),
+        (READS + "test_a_new_leader_serves_no_read_before_it_committed_in_its_term",),
     ),
     Mutation(
         "a read is confirmed by answers to an earlier round",
@@ -135,7 +135,7 @@ MUTATIONS = (
         "self._reads.begin(self._round, ",
         "self._reads.begin(self._round - 1, ",
         (20,),
-        (READS + "test_an_answer_to_an_earlier_round_confirms_nothing",),
+        (READS + "test_a_reply_to_an_earlier_round_confirms_nothing",),
     ),
     Mutation(
         "a refused pre-vote repeats the term that was asked for",
@@ -210,7 +210,7 @@ MUTATIONS = (
         "if response is not None:",
         "if False:",
         (32,),
-        ("machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_is_answered_the_same",),
+        ("machine/test_sessions.py::test_a_repeated_command_changes_nothing_and_gets_the_same_response",),
     ),
     Mutation(
         "a node without a vote record votes",
@@ -255,7 +255,7 @@ MUTATIONS = (
         "elif reply.term == state.term:",
         "else:",
         (39,),
-        (ELECTION + "test_answers_of_another_term_are_not_counted",),
+        (ELECTION + "test_replies_of_another_term_are_not_counted",),
     ),
     Mutation(
         "acknowledgements of any term are counted",

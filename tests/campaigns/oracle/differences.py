@@ -52,14 +52,14 @@ VOTES = ("MsgVote", "MsgPreVote", "MsgVoteResp", "MsgPreVoteResp")
 
 @dataclass
 class Step:
-    """One input of one node, on both sides. `said`: what our core sent because of it."""
+    """One input of one node, on both sides. `sent`: what our core sent because of it."""
 
     node: str
     what: str
     do: list[Operation] = field(default_factory=list)
     sum_after: int = 0
     state: dict[str, Any] = field(default_factory=dict)
-    said: list[tuple[str, Message]] = field(default_factory=list)
+    sent: list[tuple[str, Message]] = field(default_factory=list)
     reads: list[tuple[int, int]] = field(default_factory=list)
     message: tuple[str, Message] | None = None
     allowed: set[str] = field(default_factory=set)
@@ -68,7 +68,7 @@ class Step:
 def our_votes(step: Step) -> list[tuple[Any, ...]]:
     """Vote requests and replies, as etcd would write them."""
     votes: list[tuple[Any, ...]] = []
-    for receiver, message in step.said:
+    for receiver, message in step.sent:
         if isinstance(message, VoteRequest):
             kind = "MsgPreVote" if message.pre else "MsgVote"
             votes.append((kind, number(receiver), message.term, message.last_index, message.last_term, False))
@@ -87,7 +87,7 @@ def _answer_differs(step: Step, answer: dict[str, Any]) -> str:
     """How the answers to an Append differ, or "" if they agree."""
     assert step.message is not None
     sender, message = step.message
-    ours = [m for r, m in step.said if r == sender and isinstance(m, AppendReply)]
+    ours = [m for r, m in step.sent if r == sender and isinstance(m, AppendReply)]
     theirs = [m for m in answer["sent"] or () if m["type"] == "MsgAppResp" and m["to"] == number(sender)]
     if not (ours and theirs):
         return f"answers {ours} and {theirs}" if bool(ours) != bool(theirs) else ""

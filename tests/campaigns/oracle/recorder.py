@@ -107,7 +107,7 @@ class Recorder(World):
             step.do.append({"do": "tick"})
             self._silent_ticks[name] = self._silent_ticks.get(name, 0) + 1
             super().tick(name)
-            asks = any(isinstance(m, VoteRequest) and m.pre for _, m in step.said)
+            asks = any(isinstance(m, VoteRequest) and m.pre for _, m in step.sent)
             if asks or (not was_leader and core.term > term):
                 step.do.append({"do": "campaign"})
             elif was_leader and core.role is not Role.LEADER:
@@ -321,5 +321,5 @@ class _Heard(list[Ready]):
 
     def append(self, ready: Ready) -> None:
         super().append(ready)
-        self._step.said += ready.messages + ready.messages_after_sync
+        self._step.sent += ready.messages + ready.messages_after_sync
         self._step.reads += ready.reads

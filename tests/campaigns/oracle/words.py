@@ -30,7 +30,7 @@ def entries(frame: Frame) -> tuple[dict[str, Any], ...]:
     count = header.last_index - header.first_index + 1
     if header.kind is Kind.NOOP:
         return ({"term": header.term, "data": ""},)
-    return tuple({"term": header.term, "data": f"{header.chain:08x}.{place}"} for place in range(count))
+    return tuple({"term": header.term, "data": f"{header.chain:08x}.{position}"} for position in range(count))
 
 
 @lru_cache(maxsize=4096)
@@ -38,8 +38,8 @@ def frame_sum(frame: Frame) -> int:
     """The sum of the checksums of the frame's entries."""
     first = frame.header.first_index
     return sum(
-        zlib.crc32(f"{first + place}/{entry['term']}/{entry['data']}".encode())
-        for place, entry in enumerate(entries(frame))
+        zlib.crc32(f"{first + position}/{entry['term']}/{entry['data']}".encode())
+        for position, entry in enumerate(entries(frame))
     )
 
 

@@ -48,8 +48,8 @@ def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool) -> Outcome:
     try:
         report = scenario.run(seed, kinds, keep_trace=keep_trace)
     except Exception as error:
-        said = f"FAILED seed {seed}: {type(error).__name__}: {error}"
-        failure = "\n".join([said, *getattr(error, "__notes__", ())])
+        headline = f"FAILED seed {seed}: {type(error).__name__}: {error}"
+        failure = "\n".join([headline, *getattr(error, "__notes__", ())])
     return Outcome(seed, report, failure, time.process_time() - began_s)
 
 
@@ -88,7 +88,7 @@ class Summary:
         """What the reports count, and no seed had."""
         return [name for name in self.counts if not self.counts[name]]
 
-    def facts(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """The totals for JSON. Only `measured` depends on the machine."""
         return {
             "seeds": len(self.passed) + len(self.failed),
@@ -114,11 +114,11 @@ class Summary:
         return self.steps / max(self._passed_cpu_s, 0.001)
 
     def __str__(self) -> str:
-        told = ", ".join(f"{count:,} {name}" for name, count in sorted(self.counts.items()) if count)
+        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(self.counts.items()) if count)
         never = f"\nnever happened: {', '.join(self.never)}" if self.never else ""
         return (
             f"{len(self.passed)} seeds passed, {len(self.failed)} failed; {self.operations:,} operations in"
-            f" {self.virtual_s:,.0f} virtual s, {self.steps:,} events; {told}{never}\n"
+            f" {self.virtual_s:,.0f} virtual s, {self.steps:,} events; {counts}{never}\n"
             f"{self.rate:,.0f} events a CPU second"
         )
 
@@ -170,8 +170,10 @@ def _end(answer: connection.Connection, seed: int) -> Outcome:
         try:
             outcome = answer.recv()
         except EOFError:
-            said = f"FAILED seed {seed}: its process ended without a word"
-            return Outcome(seed, None, f"{said}\nrepeat it with: scripts/campaign sim --seeds {seed}", 0.0)
+            headline = f"FAILED seed {seed}: its process ended without a word"
+            return Outcome(
+                seed, None, f"{headline}\nrepeat it with: scripts/campaign sim --seeds {seed}", 0.0
+            )
     assert isinstance(outcome, Outcome)
     return outcome
 
@@ -241,7 +243,7 @@ def main(words: list[str] | None = None) -> int:
 def _write(path: Path, summary: Summary) -> None:
     """Write the totals whole or not at all, whenever this process may end."""
     building = path.with_name(f"{path.name}.tmp")
-    building.write_text(json.dumps(summary.facts(), indent=2) + "\n")
+    building.write_text(json.dumps(summary.to_json(), indent=2) + "\n")
     building.replace(path)
 
 

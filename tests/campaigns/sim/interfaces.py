@@ -278,7 +278,7 @@ class SimCommands:
         return CommandEnd("ok", 0, "")
 
     def _execute(self, words: list[str], directory: str) -> tuple[int, str]:
-        def place(name: str) -> tuple[Disk, str]:
+        def locate(name: str) -> tuple[Disk, str]:
             path = posixpath.join(directory, name)
             return (self._shared if path.startswith(self._shared_root) else self._disk), path
 
@@ -288,17 +288,17 @@ class SimCommands:
             case ["false"]:
                 return 1, ""
             case ["test", "-f", name]:
-                disk, path = place(name)
+                disk, path = locate(name)
                 return int(not disk.exists(path)), ""
             case ["test", "!", "-f", name]:
-                disk, path = place(name)
+                disk, path = locate(name)
                 return int(disk.exists(path)), ""
             case ["cp", source, target]:
-                return _copy(place(source), place(target))
+                return _copy(locate(source), locate(target))
             case ["cmp", "-s", one, other]:
-                return int(read_file(*place(one)) != read_file(*place(other))), ""
+                return int(read_file(*locate(one)) != read_file(*locate(other))), ""
             case ["neumann-admin", "wal-push", path, target]:
-                return self._push(place(path), place(target))
+                return self._push(locate(path), locate(target))
         return 127, f"{words[0]}: not found"
 
     def _push(self, source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:

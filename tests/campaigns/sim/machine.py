@@ -47,8 +47,8 @@ class Burst:
         self._missing = count
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        for place, call_id in enumerate(ids):
-            self._put(call_id, [None, [first_index + place, outcomes[place] if outcomes else 0]])
+        for position, call_id in enumerate(ids):
+            self._put(call_id, [None, [first_index + position, outcomes[position] if outcomes else 0]])
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
         raise AssertionError("nobody asked for rows")

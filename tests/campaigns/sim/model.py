@@ -40,7 +40,7 @@ class Model:
         self.outcomes: dict[int, int] = {}
         self.commands: dict[int, bytes] = {}
         self._is_paused = False
-        self._told: dict[int, dict[int, tuple[int, int]]] = {}
+        self._responses: dict[int, dict[int, tuple[int, int]]] = {}
         self._used: dict[int, int] = {}
 
     def restored(self, cut_index: int, base_index: int) -> Model:
@@ -50,7 +50,7 @@ class Model:
         for row, versions in self.versions.items():
             if kept := [version for version in versions if version.revision <= cut_index]:
                 other.versions[row] = kept
-        other.outcomes = {index: told for index, told in self.outcomes.items() if index <= cut_index}
+        other.outcomes = {index: outcome for index, outcome in self.outcomes.items() if index <= cut_index}
         other.commands = {index: sent for index, sent in self.commands.items() if index <= cut_index}
         return other
 
@@ -77,9 +77,9 @@ class Model:
         """(id, highest serial, serial -> remembered (index, outcome)), least recently used first."""
         found = []
         for session in self._used:
-            told = self._told[session]
-            highest = max(told, default=0)
-            kept = {n: answer for n, answer in told.items() if n > highest - SESSION_SERIALS_MAX}
+            responses = self._responses[session]
+            highest = max(responses, default=0)
+            kept = {n: answer for n, answer in responses.items() if n > highest - SESSION_SERIALS_MAX}
             found.append((session, highest, kept))
         return found
 
@@ -98,9 +98,9 @@ class Model:
         """Key -> revision of the rows that this table had after entry `index`."""
         found = {}
         for (row_table, key), versions in self.versions.items():
-            place = bisect_right(versions, index, key=lambda v: v.revision) - 1
-            if row_table == table and place >= 0 and versions[place].value is not None:
-                found[key] = versions[place].revision
+            position = bisect_right(versions, index, key=lambda v: v.revision) - 1
+            if row_table == table and position >= 0 and versions[position].value is not None:
+                found[key] = versions[position].revision
         return found
 
     def changes(self, table: str, after: int, upto: int) -> list[int]:
@@ -118,8 +118,8 @@ class Model:
     def value_at(self, row: Row, revision: int) -> bytes | None:
         """The value that the entry `revision` wrote to this row."""
         versions = self.versions.get(row, [])
-        place = bisect_right(versions, revision, key=lambda v: v.revision) - 1
-        found = versions[place] if place >= 0 else None
+        position = bisect_right(versions, revision, key=lambda v: v.revision) - 1
+        found = versions[position] if position >= 0 else None
         return found.value if found is not None and found.revision == revision else None
 
     def _apply_command(self, command: Any, index: int, time_ns: int) -> int:
@@ -130,18 +130,18 @@ class Model:
             return SESSION_EXPIRED
         del self._used[session]
         self._used[session] = index
-        told = self._told[session]
-        if serial <= max(told, default=0) - SESSION_SERIALS_MAX:
+        responses = self._responses[session]
+        if serial <= max(responses, default=0) - SESSION_SERIALS_MAX:
             return SERIAL_FORGOTTEN
-        if serial not in told:
-            told[serial] = index, self._apply_once(command, index, time_ns)
-        return told[serial][1]
+        if serial not in responses:
+            responses[serial] = index, self._apply_once(command, index, time_ns)
+        return responses[serial][1]
 
     def _open_session(self, index: int) -> None:
         if len(self._used) == SESSIONS_MAX:
             del self._used[next(iter(self._used))]
         self._used[index] = index
-        self._told[index] = {}
+        self._responses[index] = {}
 
     def _apply_once(self, command: Any, index: int, time_ns: int) -> int:
         op, table, key, condition, _session, _serial, value = command

@@ -88,42 +88,42 @@ class Operator:
         process, node = machine.running
         try:
             if verb == "rejoin":
-                said = await self._rejoin(machine, process, node)
+                response = await self._rejoin(machine, process, node)
             else:
-                said = await self._do(verb, process, node)
+                response = await self._do(verb, process, node)
         except (NeumannError, ProcessDied) as error:
             self._note("operator failed", verb, machine.name, type(error).__name__, error)
         else:
-            self._note("operated", verb, machine.name, said)
+            self._note("operated", verb, machine.name, response)
             self._note(f"operator's {verb}")
 
     async def _do(self, verb: str, process: Process, node: Node) -> dict[str, Any]:
-        said: dict[str, Any]
+        response: dict[str, Any]
         match verb:
             case "snapshot":
                 majority = self._majority()
                 disks = {machine.name: machine.disks for machine in self._machines}
-                said = await process.call(node.snapshot(TIMEOUT_S))
-                self._check_snapshot(said, majority, disks)
+                response = await process.call(node.snapshot(TIMEOUT_S))
+                self._check_snapshot(response, majority, disks)
             case "restore_point":
                 self._points += 1
-                said = await process.call(node.restore_point(f"point-{self._points}", TIMEOUT_S))
+                response = await process.call(node.restore_point(f"point-{self._points}", TIMEOUT_S))
             case "pause":
-                said = await process.call(node.pause_writes(PAUSE_MAX_S, "sim", timeout_s=TIMEOUT_S))
+                response = await process.call(node.pause_writes(PAUSE_MAX_S, "sim", timeout_s=TIMEOUT_S))
                 await asyncio.sleep(self._random.uniform(0.0, 2 * PAUSE_MAX_S))
-                said = await process.call(node.resume_writes(TIMEOUT_S))
+                response = await process.call(node.resume_writes(TIMEOUT_S))
             case "scrub":
-                said = process.run(lambda: node.scrub(begin=True))
+                response = process.run(lambda: node.scrub(begin=True))
             case "transfer":
                 to = self._random.choice(self._machines).name
-                said = await process.call(node.leader_transfer(to, TIMEOUT_S))
+                response = await process.call(node.leader_transfer(to, TIMEOUT_S))
             case "remove":
                 # It may have been done, even if no answer came.
                 self.removed = self._random.choice(self._machines).name
-                said = await process.call(node.member_remove(self.removed))
+                response = await process.call(node.member_remove(self.removed))
             case "add":
-                said = await self._take_in(process, node)
-        return said
+                response = await self._take_in(process, node)
+        return response
 
     async def _rejoin(self, machine: Machine, process: Process, node: Node) -> dict[str, Any]:
         """Ask a node to give up its state. The product has to know whether it can spare that state, so this
@@ -131,7 +131,7 @@ class Operator:
         disk fails during it, the rejoin may be done, or will be."""
         asked_before, machine.asked_to_rejoin = machine.asked_to_rejoin, process
         try:
-            said: dict[str, Any] = await process.call(node.rejoin())
+            response: dict[str, Any] = await process.call(node.rejoin())
         except NeumannError as error:
             if isinstance(error, DiskFull | StorageFailed):
                 machine.asked_to_rejoin = process
@@ -144,19 +144,19 @@ class Operator:
         machine.asked_to_rejoin = (
             process  # it may have become a member since it was asked, and not know it yet
         )
-        return said
+        return response
 
     async def _take_in(self, process: Process, node: Node) -> dict[str, Any]:
         """Add it again. A removal may still be on its way, so it must be a member twice in a row."""
         again = next(machine for machine in self._machines if machine.name == self.removed)
         try:
-            said = await process.call(node.member_add(again.name, again.address))
+            response = await process.call(node.member_add(again.name, again.address))
         except RefusedByState as error:
-            said = {"refused": str(error)}
+            response = {"refused": str(error)}
             if self._was_refused:
                 self.removed = ""
             self._was_refused = not self._was_refused
-        return said
+        return response
 
     def _majority(self) -> int:
         """A majority of the voters that surely existed before the request; one in a new cluster."""
@@ -164,8 +164,8 @@ class Operator:
         voters = [len(m.raft.configuration.voters) for m in members if m is not None]
         return min(voters, default=1) // 2 + 1
 
-    def _check_snapshot(self, said: dict[str, Any], majority: int, disks: dict[str, int]) -> None:
-        snapshot_id, holders = said["id"], said["durable_on"]
+    def _check_snapshot(self, response: dict[str, Any], majority: int, disks: dict[str, int]) -> None:
+        snapshot_id, holders = response["id"], response["durable_on"]
         require(len(holders) >= majority, f"snapshot {snapshot_id} is only on {holders}")
         for machine in self._machines:
             is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
@@ -179,4 +179,4 @@ class Operator:
         name = f"{names.manifest_name(*map(int, snapshot_id.split('-')))}"
         for key, (digest, where) in self._layout.digests.items():
             if key.endswith(f"/{name}"):
-                require(digest.hex() == said["digest"], f"snapshot {snapshot_id} is another on {where}")
+                require(digest.hex() == response["digest"], f"snapshot {snapshot_id} is another on {where}")

@@ -50,7 +50,7 @@ async def repair_file(world: World) -> None:
         machine.made_whole()
 
 
-def move_damaged_away(world: World, said: str) -> bool:
+def move_damaged_away(world: World, message: str) -> bool:
     """Follow the remedy of a wal-push that refuses an existing copy. Violation if that copy is good.
 
     A `cp` copied a segment that rotted meanwhile, and its leader stopped before it read the segment again. No
@@ -58,9 +58,11 @@ def move_damaged_away(world: World, said: str) -> bool:
     """
     for name in world.shared.list(ARCHIVE):
         path = f"{ARCHIVE}/{name}"
-        if f"{name}: exit: exit status {RefusedByState.exit_code}" in said:  # its stderr is only in the log
+        if (
+            f"{name}: exit: exit status {RefusedByState.exit_code}" in message
+        ):  # its stderr is only in the log
             data = read_file(world.shared, path)
-            require(is_corrupt(data, name), f"the archive's {name} is good, and it is said: {said}")
+            require(is_corrupt(data, name), f"the archive's {name} is good, and it is said: {message}")
             world.note("moved away", path)
             world.shared.unlink(path)
             return True
@@ -76,22 +78,22 @@ async def _is_whole(machine: Machine) -> bool:
         return False
     try:
         is_older = process.run(node.scrub)["running"]
-        said = first = process.run(lambda: node.scrub(begin=True))
-        while said["running"]:
+        report = first = process.run(lambda: node.scrub(begin=True))
+        while report["running"]:
             await asyncio.sleep(_LOOK_S)
             if machine.node is not node:
                 return False
-            said = process.run(node.scrub)
-        if is_older or said["begun"] != first["begun"]:  # an install cut it off
+            report = process.run(node.scrub)
+        if is_older or report["begun"] != first["begun"]:  # an install cut it off
             return False
-        not_read = {told.partition(": ")[0] for told in said["not_read"]}
+        not_read = {entry.partition(": ")[0] for entry in report["not_read"]}
         if not not_read.isdisjoint(machine.rotten):
             await _seal(process, node)
             return False
     except (Unavailable, OutcomeUnknown, ProcessDied):
         await asyncio.sleep(_LOOK_S)
         return False
-    return not said["unrepaired"]
+    return not report["unrepaired"]
 
 
 async def _seal(process: Process, node: Node) -> None:

@@ -88,7 +88,7 @@ def log_spots(machine: Machine) -> list[Spot]:
         marks = [node_files.decode_mark(data, mark_path)[1] for data in _as_left(machine, mark_path)]
     except (FileNotFoundError, Corrupt):
         return []
-    mark = min(marks, key=lambda told: (told.segment_first, told.offset))
+    mark = min(marks, key=lambda one: (one.segment_first, one.offset))
     spots = []
     for name in disk.list(wal):
         parsed, path = names.parse_segment(name), f"{wal}/{name}"
@@ -107,10 +107,10 @@ def _slots(machine: Machine) -> list[Spot]:
     for path, decode in ((paths.vote, node_files.decode_vote), (paths.sync_mark, node_files.decode_mark)):
         slots = [(at, at + SLOT_BYTES) for at in range(0, SLOT_COUNT * SLOT_BYTES, SLOT_BYTES)]
         try:
-            told = {decode(data[slice(*slot)], path) for data in _as_left(machine, path) for slot in slots}
+            values = {decode(data[slice(*slot)], path) for data in _as_left(machine, path) for slot in slots}
         except (FileNotFoundError, Corrupt):
             continue
-        if len(told) == 1:
+        if len(values) == 1:
             spots += [(path, *slot) for slot in slots]
     return spots
 

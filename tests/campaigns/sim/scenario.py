@@ -94,10 +94,10 @@ class Report:
     counts: Mapping[str, int]
 
     def __str__(self) -> str:
-        told = ", ".join(f"{count} {name}" for name, count in self.counts.items() if count)
+        counts = ", ".join(f"{count} {name}" for name, count in self.counts.items() if count)
         return (
             f"seed {self.seed} {'+'.join(self.kinds)}: {self.operations} operations"
-            f" in {self.virtual_s:.3f} s, {self.steps} steps, {told}, {self.digest}"
+            f" in {self.virtual_s:.3f} s, {self.steps} steps, {counts}, {self.digest}"
         )
 
 

@@ -116,7 +116,7 @@ def test_a_flip_in_a_segment_of_one_machine_loses_nothing(seed: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["table", "snapshot", "slot", "segment", "manifest"])
-def test_a_refusal_to_start_is_excused_only_by_damage_that_may_be_the_reason(kind: str) -> None:
+def test_a_refusal_to_start_is_excused_only_by_corruption_that_may_be_the_reason(kind: str) -> None:
     """One rotten bit of any kind excused every refusal to start of that machine."""
     world = World("damage/refuses", node_count=1)
     victim = world.machines[0]
@@ -135,7 +135,7 @@ def test_a_refusal_to_start_is_excused_only_by_damage_that_may_be_the_reason(kin
 
 
 @pytest.mark.parametrize("kind", ["table", "segment", "manifest", "slot"])
-def test_damage_is_known_by_the_kind_of_its_file(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corruption_is_known_by_the_kind_of_its_file(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Damage in a manifest of the store was recorded as damage in a table, because the store has the same
     file. Then the refusal to start that it may cause counted as a fault of the node."""
     monkeypatch.setattr("tests.campaigns.sim.rot._SHARES", {kind: 1})
@@ -154,7 +154,7 @@ def test_damage_is_known_by_the_kind_of_its_file(kind: str, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("is_linked", [True, False])
-def test_damage_in_a_file_that_a_snapshot_and_the_store_share_may_stop_a_node(
+def test_corruption_in_a_file_that_a_snapshot_and_the_store_share_may_stop_a_node(
     is_linked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A bit rotted in a table under its name in a published snapshot. A merge met it under its name in the
@@ -190,7 +190,7 @@ def test_damage_in_a_file_that_a_snapshot_and_the_store_share_may_stop_a_node(
 @pytest.mark.parametrize(
     "what", ["the table", "another table", "no file", "asks no peer", "the segment", "asks no peer for it"]
 )
-def test_a_node_may_end_only_for_the_file_that_rotted_and_that_it_asked_for(what: str) -> None:
+def test_a_node_may_end_only_for_the_file_that_rotted_and_that_it_requested(what: str) -> None:
     """One rotten bit excused a stop for any damage. So nobody noticed that a node had not asked a peer for
     the third damaged input of its merge."""
     world = World("damage/another")
@@ -217,7 +217,7 @@ def test_a_node_may_end_only_for_the_file_that_rotted_and_that_it_asked_for(what
         assert world.counts["stopped for rot"] == may_end
 
 
-def test_damage_in_a_state_that_nobody_has_seen_yet_is_remembered() -> None:
+def test_corruption_in_a_state_that_nobody_has_seen_yet_is_remembered() -> None:
     """A bit rotted after a node had given up its state, and before it was seen as a member again. It was
     forgotten together with the damage in the old state."""
     world = World("damage/unseen")
@@ -245,7 +245,7 @@ def test_damage_in_a_state_that_nobody_has_seen_yet_is_remembered() -> None:
         world.loop.run(script(), LIMIT_S)
 
 
-def test_damage_in_the_open_segment_is_found_too() -> None:
+def test_corruption_in_the_open_segment_is_found_too() -> None:
     """A machine counted as whole because no file that was read had damage. But the damaged segment was not
     read, because it was not sealed yet."""
     world = World("damage/open")
@@ -266,7 +266,7 @@ def test_damage_in_the_open_segment_is_found_too() -> None:
         world.loop.run(script(), LIMIT_S)
 
 
-def test_damage_after_a_running_scrub_has_passed_is_found_too() -> None:
+def test_corruption_after_a_running_scrub_has_passed_is_found_too() -> None:
     """A machine counted as whole after a scrub that had read a file before a bit rotted in it."""
     world = World("damage/behind")
     victim, peer = world.machines[:2]
@@ -361,7 +361,7 @@ def _first_copies_others_push(name: str, peers: dict[str, str], random: Random, 
     return replace(config, wal=replace(config.wal, archive_command=command))
 
 
-def test_a_damaged_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() -> None:
+def test_a_corrupt_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() -> None:
     """Nobody replaced the damaged copy, and rightly so; but the world did not follow the remedy."""
     world = World("damage/archive", configure=_first_copies_others_push)
 
@@ -446,7 +446,7 @@ def test_a_node_that_ends_while_it_reads_all_that_it_has_is_asked_again() -> Non
         world.loop.run(script(), LIMIT_S)
 
 
-def test_a_node_that_ends_again_and_again_for_what_nobody_can_mend_is_made_to_rejoin() -> None:
+def test_a_node_that_ends_again_and_again_for_what_cannot_be_repaired_is_made_to_rejoin() -> None:
     """It reported that each time, was started again each time, and the world waited in vain."""
     world = World("damage/again")
     victim = world.machines[0]

@@ -75,7 +75,7 @@ def test_a_node_that_has_just_given_up_its_state_joins_by_itself(follower: int) 
     assert world.counts["restores"] == 1 and world.clients.acknowledged == 60
 
 
-def test_a_restore_that_says_to_run_it_again_is_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_that_advises_to_run_it_again_is_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a crash in its swap, wal-replay asks once to be run again. The world took that for a failure."""
     asked = list[str]()
 
@@ -90,7 +90,7 @@ def test_a_restore_that_says_to_run_it_again_is_run_again(monkeypatch: pytest.Mo
     assert world.counts["restore again"] == 1 and len(asked) >= 2
 
 
-def test_old_nodes_that_go_on_with_what_they_have(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_nodes_that_continue_with_what_they_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """Planted: nobody looks for another line."""
     monkeypatch.setattr(fencing, "other_timelines", lambda *_: [])
     with pytest.raises(Violation, match="timeline that was left"):

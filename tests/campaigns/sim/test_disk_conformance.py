@@ -17,7 +17,7 @@ from tests.campaigns.sim.disk import SimCrash, SimDisk
 
 
 @pytest.fixture(params=["real", "simulated"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk, str]]:
+def location(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk, str]]:
     """(disk, an empty directory on it)."""
     if request.param == "real":
         yield RealDisk(), str(tmp_path)
@@ -27,11 +27,11 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk
     yield disk, "/data"
 
 
-Place = tuple[Disk, str]
+Location = tuple[Disk, str]
 
 
-def test_bytes_at_offsets(place: Place) -> None:
-    disk, root = place
+def test_bytes_at_offsets(location: Location) -> None:
+    disk, root = location
     file = disk.open(f"{root}/a", write=True, create=True)
     file.pwrite(b"world", 6)
     assert file.pread(100, 0) == bytes(6) + b"world"
@@ -49,8 +49,8 @@ def test_bytes_at_offsets(place: Place) -> None:
     assert disk.stat(f"{root}/a").size_bytes == 4096
 
 
-def test_open_errors(place: Place) -> None:
-    disk, root = place
+def test_open_errors(location: Location) -> None:
+    disk, root = location
     write_new(disk, f"{root}/a", b"x")
     with pytest.raises(FileExistsError):
         disk.open(f"{root}/a", write=True, create=True)
@@ -73,8 +73,8 @@ def test_open_errors(place: Place) -> None:
     assert failure.value.errno == errno.EBADF
 
 
-def test_names(place: Place) -> None:
-    disk, root = place
+def test_names(location: Location) -> None:
+    disk, root = location
     disk.make_dirs(f"{root}/x/y/z")
     disk.make_dirs(f"{root}/x/y/z")
     write_new(disk, f"{root}/x/b", b"1")
@@ -96,8 +96,8 @@ def test_names(place: Place) -> None:
     assert disk.list(root) == []
 
 
-def test_renames_that_are_refused(place: Place) -> None:
-    disk, root = place
+def test_renames_that_are_refused(location: Location) -> None:
+    disk, root = location
     disk.make_dirs(f"{root}/full/below")
     disk.make_dirs(f"{root}/empty")
     disk.make_dirs(f"{root}/source/inner")
@@ -117,8 +117,8 @@ def test_renames_that_are_refused(place: Place) -> None:
         disk.make_dirs(f"{root}/file/below")
 
 
-def test_hard_links_share_an_inode(place: Place) -> None:
-    disk, root = place
+def test_hard_links_share_an_inode(location: Location) -> None:
+    disk, root = location
     write_new(disk, f"{root}/a", b"x")
     disk.link(f"{root}/a", f"{root}/b")
     with pytest.raises(FileExistsError):
@@ -129,8 +129,8 @@ def test_hard_links_share_an_inode(place: Place) -> None:
     assert disk.stat(f"{root}/b").links == 1 and read_file(disk, f"{root}/b") == b"x"
 
 
-def test_an_open_file_outlives_its_name(place: Place) -> None:
-    disk, root = place
+def test_an_open_file_outlives_its_name(location: Location) -> None:
+    disk, root = location
     write_new(disk, f"{root}/a", b"old")
     file = disk.open(f"{root}/a")
     disk.unlink(f"{root}/a")
@@ -139,8 +139,8 @@ def test_an_open_file_outlives_its_name(place: Place) -> None:
     file.close()
 
 
-def test_symbolic_links(place: Place) -> None:
-    disk, root = place
+def test_symbolic_links(location: Location) -> None:
+    disk, root = location
     disk.make_dirs(f"{root}/7-1")
     write_new(disk, f"{root}/7-1/manifest", b"m")
     disk.symlink("7-1", f"{root}/latest")
@@ -158,8 +158,8 @@ def test_symbolic_links(place: Place) -> None:
     assert disk.exists(f"{root}/7-1/manifest")
 
 
-def test_lock(place: Place) -> None:
-    disk, root = place
+def test_lock(location: Location) -> None:
+    disk, root = location
     unlock = disk.lock(f"{root}/lock")
     with pytest.raises(InUse, match="is in use by"):
         disk.lock(f"{root}/lock")
@@ -168,8 +168,8 @@ def test_lock(place: Place) -> None:
     assert disk.exists(f"{root}/lock")
 
 
-def test_whole_files(place: Place) -> None:
-    disk, root = place
+def test_whole_files(location: Location) -> None:
+    disk, root = location
     write_durable(disk, f"{root}/a", b"one")
     write_durable(disk, f"{root}/a", b"two")
     write_new(disk, f"{root}/b.tmp", b"")
@@ -300,8 +300,8 @@ def test_a_flipped_bit() -> None:
     assert read_file(disk, "/d/a") == b"\x00\x08"
 
 
-def test_names_at_the_end_are_durable_then(place: Place) -> None:
-    disk, root = place
+def test_names_at_the_end_are_durable_then(location: Location) -> None:
+    disk, root = location
     with names_at_the_end(disk) as files:
         files.make_dirs(f"{root}/a/b.tmp")
         write_durable(files, f"{root}/a/b.tmp/c", b"1")

@@ -37,7 +37,7 @@ class Bench:
             self.loop.run(script(self))
 
 
-def test_a_lane_works_in_order_and_only_when_its_delay_is_over() -> None:
+def test_an_io_thread_works_in_order_and_only_when_its_delay_is_over() -> None:
     async def script(bench: Bench) -> None:
         io_thread = bench.io_thread()
         seen: list[int] = []
@@ -52,7 +52,7 @@ def test_a_lane_works_in_order_and_only_when_its_delay_is_over() -> None:
     Bench().run(script)
 
 
-def test_a_lane_hands_over_errors() -> None:
+def test_an_io_thread_hands_over_errors() -> None:
     async def script(bench: Bench) -> None:
         with pytest.raises(FileNotFoundError):
             await bench.io_thread().run(lambda: bench.disk.open("/nothing"))
@@ -60,7 +60,7 @@ def test_a_lane_hands_over_errors() -> None:
     Bench().run(script)
 
 
-def test_closing_a_lane_finishes_its_work() -> None:
+def test_closing_an_io_thread_finishes_its_work() -> None:
     async def script(bench: Bench) -> None:
         io_thread, seen = bench.io_thread(), []
         io_thread.submit(lambda: seen.append("work"), lambda result, error: seen.append("told"))

@@ -91,8 +91,8 @@ def test_another_leader_between_the_question_and_the_going(monkeypatch: pytest.M
 
         formation = node.host.formation
         monkeypatch.setattr(formation, "probe_after_wait", _after(formation.probe_after_wait, change))
-        said = await _rejoin(goer)
-        assert "nothing was changed" in said
+        response = await _rejoin(goer)
+        assert "nothing was changed" in response
         await _serves(world)
         leader = world.leader()
         assert leader is not None and leader.raft.configuration.voters == tuple(
@@ -134,8 +134,8 @@ def test_two_that_ask_at_once(seed: int) -> None:
 
     async def script() -> None:
         _, goers = await _formed(world)
-        said = await asyncio.gather(*(_rejoin(goer) for goer in goers))
-        assert any(said), "one of them stays"
+        response = await asyncio.gather(*(_rejoin(goer) for goer in goers))
+        assert any(response), "one of them stays"
         await _serves(world)
         await world.until(world.is_formed, 2 * LIMIT_S, "three voters and a leader")
 
@@ -178,7 +178,7 @@ def test_a_leader_of_an_earlier_term_has_no_say() -> None:
         leader = world.leader()
         assert leader is not None and going.term == leader.raft.term
         later = going._replace(term=going.term + 1)
-        said = await _call(leading, lambda node: node.call("leave", [*later]))
-        assert f"older than {later.term}" in said["text"]
+        response = await _call(leading, lambda node: node.call("leave", [*later]))
+        assert f"older than {later.term}" in response["text"]
 
     _run(world, script)

@@ -104,7 +104,7 @@ def test_clocks_that_were_all_wrong_are_noticed_when_they_are_set_right() -> Non
 
 
 @pytest.mark.parametrize("skew_ns", [DAY_NS, -HOUR_NS])
-def test_one_voter_alone_says_that_its_clock_stepped_and_when_time_is_right_again(skew_ns: int) -> None:
+def test_one_voter_alone_reports_that_its_clock_stepped_and_when_time_is_right_again(skew_ns: int) -> None:
     async def script(world: World) -> None:
         [machine] = world.machines
         await world.start(machine)

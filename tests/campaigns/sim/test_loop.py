@@ -28,7 +28,7 @@ def test_time_jumps_to_the_next_timer(loop: SimLoop) -> None:
     assert loop.steps < 10
 
 
-def test_timers_of_one_moment_run_in_the_order_they_were_made(loop: SimLoop) -> None:
+def test_timers_of_the_same_time_run_in_the_order_they_were_made(loop: SimLoop) -> None:
     seen: list[int] = []
 
     async def main() -> None:

@@ -22,7 +22,7 @@ def _counted(seed: str) -> tuple[int, int]:
     """(acknowledged increments, the counter). Each increment is committed, and its leader dies before it can
     answer. The client sends it again, through any node, until one answers."""
     world = World(seed)
-    told: list[tuple[int, int]] = []
+    responses: list[tuple[int, int]] = []
 
     async def send(raw: bytes) -> tuple[int, int]:
         door, number = world.network.door(None, "client"), 0
@@ -60,8 +60,8 @@ def _counted(seed: str) -> tuple[int, int]:
             put = command.encode_put("t", "counter", command.pack_value(serial), condition)
             raw = command.with_session(put, session, serial)
             await lose_answer(raw)
-            told.append(await send(raw))
-            revision = told[-1][0]
+            responses.append(await send(raw))
+            revision = responses[-1][0]
         await world.until(world.is_converged, LIMIT_S, "all replicas equal")
 
     with world:
@@ -70,14 +70,14 @@ def _counted(seed: str) -> tuple[int, int]:
         assert member is not None
         row = member.store.get(row_key("t", "counter"))
         assert row is not None and row[0] is not None
-        return sum(outcome == 0 for _, outcome in told), int(command.unpack_value(row[0]))
+        return sum(outcome == 0 for _, outcome in responses), int(command.unpack_value(row[0]))
 
 
-def test_each_increment_that_lost_its_answer_counts_once() -> None:
+def test_each_increment_that_lost_its_reply_counts_once() -> None:
     assert _counted("bug 32") == (INCREMENTS, INCREMENTS)
 
 
-def test_the_test_fails_without_the_memory_of_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_test_fails_without_the_remembered_responses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the remembered answers, the retry finds its own write, and hears that it failed."""
     recall = Sessions.recall
 

@@ -17,7 +17,7 @@ from tests.campaigns.sim.world import World
 LIMIT_S = 20.0
 
 
-def test_a_snapshot_tells_its_own_time() -> None:
+def test_a_snapshot_reports_its_own_time() -> None:
     """While the leader waited for a majority, it made the next snapshot, and reported that one's time."""
     world = World("time")
 
@@ -132,7 +132,7 @@ def test_a_leader_whose_disk_stalls_lets_another_lead() -> None:
 
 
 @pytest.mark.parametrize("part", [names.RESTORE_JOURNAL, f"/{names.ASIDE}"])
-def test_a_rejoin_whose_fsync_fails_ends_the_node_and_says_so(part: str) -> None:
+def test_a_rejoin_whose_fsync_fails_ends_the_node_and_reports_it(part: str) -> None:
     """The disk's error came out unchanged, and HTTP called it a bug in neumann."""
     world = World("rejoin")
 
@@ -158,7 +158,7 @@ def test_a_rejoin_whose_fsync_fails_ends_the_node_and_says_so(part: str) -> None
         world.loop.run(script(), 60.0)
 
 
-def test_a_rejoin_without_room_is_typed_again() -> None:
+def test_a_rejoin_without_space_is_run_again() -> None:
     """The disk was full when the machine's state was to go aside. The world gave up on it without a word, and
     then waited for it."""
     world = World("aside")

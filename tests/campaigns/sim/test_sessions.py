@@ -77,7 +77,7 @@ def test_another_that_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_an_answer_in_a_pause_that_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reply_in_a_pause_that_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer from the leader's table, given instead of a refusal, is compared like every other answer."""
     response_to = Sessions.response_to
 

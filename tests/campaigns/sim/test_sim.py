@@ -46,7 +46,7 @@ def test_a_fresh_seed(number: int) -> None:
     check(scenario.run(seed))
 
 
-def test_damage_is_repaired() -> None:
+def test_corruption_is_repaired() -> None:
     report = scenario.run(1, ("rot",))
     check(report)
     assert report.counts["repaired"] > 0
@@ -64,11 +64,11 @@ def test_each_kind_of_fault_alone(kind: str) -> None:
 @pytest.mark.timeout(7200)
 def test_everything_happens_within_some_seeds(tmp_path: Path) -> None:
     """If a report counts a fault or an event that never comes, nobody tests it."""
-    told = tmp_path / "report.json"
-    assert campaign.main(["--seeds", "1000..1099", "--quiet", "--json", str(told)]) == 0
-    facts = json.loads(told.read_text())
-    assert facts["never_happened"] == []
-    assert sorted(facts["seeds_by_kind"]) == sorted(KINDS)
+    report_path = tmp_path / "report.json"
+    assert campaign.main(["--seeds", "1000..1099", "--quiet", "--json", str(report_path)]) == 0
+    report = json.loads(report_path.read_text())
+    assert report["never_happened"] == []
+    assert sorted(report["seeds_by_kind"]) == sorted(KINDS)
 
 
 def test_a_follower_that_does_not_know_yet_that_its_leader_is_a_member() -> None:
@@ -88,7 +88,7 @@ def test_a_seed_is_a_run(tmp_path: Path) -> None:
     """The same seeds give the same reports, byte for byte, even if sets and dicts of strings hash
     differently, and in any number of processes."""
 
-    def told(hash_seed: str, jobs: int) -> tuple[bytes, dict[str, object]]:
+    def run_campaign(hash_seed: str, jobs: int) -> tuple[bytes, dict[str, object]]:
         path = tmp_path / f"{hash_seed}.json"
         words = ["--seeds", "7..8", "--kinds", "crash,clock", "--jobs", str(jobs), "--json", str(path)]
         environment = dict(os.environ, PYTHONHASHSEED=hash_seed)
@@ -98,14 +98,14 @@ def test_a_seed_is_a_run(tmp_path: Path) -> None:
             capture_output=True,
             check=True,
         )
-        facts = json.loads(path.read_text())
-        del facts["measured"]
-        return ran.stdout.rsplit(b"\n", 2)[0], facts
+        report = json.loads(path.read_text())
+        del report["measured"]
+        return ran.stdout.rsplit(b"\n", 2)[0], report
 
-    assert told("1", 1) == told("2", 2)
+    assert run_campaign("1", 1) == run_campaign("2", 2)
 
 
-def test_a_failing_seed_prints_the_line_that_repeats_it(
+def test_a_failing_seed_prints_the_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(scenario, "RECOVERY_LIMIT_S", 0.01)
@@ -125,22 +125,24 @@ CAMPAIGN = os.getpid()
 
 
 @pytest.mark.parametrize("jobs", ["1", "3"])
-def test_a_campaign_that_is_stopped_tells_exactly_what_was_done(
+def test_a_campaign_that_is_stopped_reports_exactly_what_was_done(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, jobs: str
 ) -> None:
     """A campaign of hours that was stopped lost its totals, or those of up to a hundred seeds."""
     monkeypatch.setattr(campaign, "run_one", _count)
-    told = tmp_path / "report.json"
+    report_path = tmp_path / "report.json"
     before = signal.getsignal(signal.SIGTERM)
-    assert campaign.main(["--seeds", "0..1000000", "--quiet", "--jobs", jobs, "--json", str(told)]) == 0
-    facts = json.loads(told.read_text())
-    last = facts["last_seed"]
-    assert 5 <= last < 5 + 2 * int(jobs) and facts["seeds"] == last + 1
-    assert facts["operations"] == sum(range(last + 1))
-    assert signal.getsignal(signal.SIGTERM) is before and list(tmp_path.iterdir()) == [told]
+    assert (
+        campaign.main(["--seeds", "0..1000000", "--quiet", "--jobs", jobs, "--json", str(report_path)]) == 0
+    )
+    report = json.loads(report_path.read_text())
+    last = report["last_seed"]
+    assert 5 <= last < 5 + 2 * int(jobs) and report["seeds"] == last + 1
+    assert report["operations"] == sum(range(last + 1))
+    assert signal.getsignal(signal.SIGTERM) is before and list(tmp_path.iterdir()) == [report_path]
 
 
-def test_a_seed_whose_process_ends_fails_and_the_others_go_on(
+def test_a_seed_whose_process_ends_fails_and_the_others_continue(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A pool of processes waits for ever for the result of one that the kernel killed."""
@@ -151,10 +153,10 @@ def test_a_seed_whose_process_ends_fails_and_the_others_go_on(
         return campaign.Outcome(seed, Report(seed, ("clock",), "", 1, 1.0, 1, {}), "", 0.0)
 
     monkeypatch.setattr(campaign, "run_one", die)
-    told = tmp_path / "report.json"
-    assert campaign.main(["--seeds", "0..9", "--quiet", "--jobs", "2", "--json", str(told)]) == 1
-    facts = json.loads(told.read_text())
-    assert facts["failed"] == [3] and facts["seeds"] == 10 and facts["operations"] == 9
+    report_path = tmp_path / "report.json"
+    assert campaign.main(["--seeds", "0..9", "--quiet", "--jobs", "2", "--json", str(report_path)]) == 1
+    report = json.loads(report_path.read_text())
+    assert report["failed"] == [3] and report["seeds"] == 10 and report["operations"] == 9
     assert "FAILED seed 3: its process ended without a word" in capsys.readouterr().out
 
 

@@ -384,9 +384,9 @@ class World:
             raise
 
     def _hear(self, source: str, target: str, answer: bytes) -> None:
-        said = message.decode(answer).message
+        decoded = message.decode(answer).message
         if not any(machine.is_stale and machine.name == source for machine in self.machines):
-            self.promises.answered(source, target, said)
+            self.promises.answered(source, target, decoded)
 
     def check_files(self, full: bool = False) -> None:
         """Check R4 and R5 on every machine that serves, and R6. `full` also reads what was read before."""
@@ -455,18 +455,18 @@ class World:
 
     def describe(self) -> str:
         """The state of all machines, for people."""
-        said = []
+        descriptions = []
         for machine in self.machines:
             member, node = self.replica(machine), machine.node
             if member is not None:
                 raft = member.raft
-                said.append(
+                descriptions.append(
                     f"{machine.name} {raft.role} term {raft.term} leader {raft.leader or '-'} last"
                     f" {raft.last.index} commit {raft.commit_index} applied {member.applier.applied_index}"
                 )
             else:
-                said.append(f"{machine.name} {node.serving()[1] if node is not None else 'down'}")
-        return "; ".join(said)
+                descriptions.append(f"{machine.name} {node.serving()[1] if node is not None else 'down'}")
+        return "; ".join(descriptions)
 
     # --- clients ---------------------------------------------------------------------------------
 

@@ -77,8 +77,8 @@ class Clients:
         model, text = self._committed.model, operation.text
         require(index <= self._committed.last.index, f"{text}: acknowledged at {index}, not committed")
         require(model.commands[index] == operation.command, f"{text}: {index} holds another command")
-        told, is_ = outcome, model.outcomes[index]
-        require(told == is_, f"{text}: told outcome {told} of entry {index}, the log says {is_}")
+        reported, is_ = outcome, model.outcomes[index]
+        require(reported == is_, f"{text}: told outcome {reported} of entry {index}, the log says {is_}")
         require(index > operation.floor, f"{text}: at {index}, below {operation.floor}, seen before it began")
         require(index not in self._indexes, f"{text}: {index} was acknowledged before, to another write")
         self._indexes[index] = operation
@@ -97,13 +97,13 @@ class Clients:
 
     def end_read(self, operation: Operation, row: Row, found: tuple[bytes, int] | None) -> None:
         """The read was answered with (value, revision), or None for no row."""
-        place, misfit = self._place(operation.floor, row, found)
+        position, misfit = self._position(operation.floor, row, found)
         if misfit and operation.is_stale and self._left is not None:
-            _, misfit = self._left._place(0, row, found)
+            _, misfit = self._left._position(0, row, found)
         require(not misfit, f"{operation.text}: {misfit}")
-        self._saw(operation, place)
+        self._saw(operation, position)
 
-    def _place(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
+    def _position(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
         """(the first position in the log, from `floor` on, where a read finds this; or why there is none)."""
         committed = self._committed
         revision = found[1] if found is not None else None
@@ -141,12 +141,12 @@ class Clients:
 
     def finish(self) -> None:
         """At the end: the log has nothing that it should not have, and everything that was acknowledged."""
-        places: dict[bytes, int] = {}
+        positions: dict[bytes, int] = {}
         for index, command in self._committed.model.commands.items():
             if command == OPEN or is_of_the_leader(command):
                 continue
             require(command in self._sent, f"entry {index} was sent by nobody")
-            other = places.setdefault(command, index)
+            other = positions.setdefault(command, index)
             is_once = other == index or self._sent[command].may_repeat
             require(is_once, f"{self._sent[command].text} is in the log twice: {other} and {index}")
             why = self._not_done.get(command)

@@ -26,7 +26,7 @@ class Sessions:
     def __init__(self, committed: Committed) -> None:
         self.repeats = 0
         self._committed = committed
-        self._told: dict[tuple[int, int], Answer] = {}
+        self._responses: dict[tuple[int, int], Answer] = {}
 
     def opened(self, index: int, outcome: int) -> None:
         """A client heard that its session is open."""
@@ -42,8 +42,8 @@ class Sessions:
         require(model.outcomes[index] == outcome, f"{text}: told {outcome} of {index}")
         if outcome in (SESSION_EXPIRED, SERIAL_FORGOTTEN):
             return
-        known = self._told.get((session, serial))
-        self._told[session, serial] = answer
+        known = self._responses.get((session, serial))
+        self._responses[session, serial] = answer
         require(known in (None, answer), f"{text}: told {known}, and then {answer}")
         self.repeats += known is not None
 
@@ -61,9 +61,10 @@ class Sessions:
                 revision not in later,
                 f"{node_id}: {row!r} is of {revision}, a repeat of what {later.get(revision)} had done",
             )
-        for told, (index, _) in self._told.items():
+        for request, (index, _) in self._responses.items():
             require(
-                index not in later, f"serial {told[1]} of session {told[0]} was told of a repeat, {index}"
+                index not in later,
+                f"serial {request[1]} of session {request[0]} was told of a repeat, {index}",
             )
         own = [(r.id, r.highest, {a[0]: a[1:] for a in r.answers}) for r in table.records()]
         require(own == model.sessions(), f"{node_id}: its table of sessions is not what the log says")
