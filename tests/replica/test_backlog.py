@@ -74,7 +74,7 @@ async def test_writes_are_refused_above_the_backlog_and_continue_below(tmp_path:
     bound = settings(tmp_path, archive_backlog_bytes_max=100_000)
     async with one_node(config_of(tmp_path, **bound)) as node:
         refused = await fill(node, True)
-        assert refused is not None and "above archive_backlog_bytes_max 100000" in str(refused)
+        assert isinstance(refused, BackPressure) and "archive_backlog_bytes_max 100000" in str(refused)
         assert await node.get("t", "0") is not None
         status = await node.status()
         assert status["verdict"] == "DEGRADED" and status["archive"]["backlog_bytes"] > 100_000
@@ -104,7 +104,7 @@ async def test_writes_are_refused_above_the_lag_in_seconds(tmp_path: Path) -> No
     async with one_node(config_of(tmp_path, **bound)) as node:
         await node.write(put("first"))
         await until(lambda: replica_of(node).write_gate() is not None, "writes are refused")
-        with pytest.raises(BackPressure, match=r"s behind, above the 0\.4 s allowed"):
+        with pytest.raises(BackPressure, match=r" 0\.4 s"):
             await node.write(put("second"))
         (tmp_path / "fail").unlink()
         await until(lambda: replica_of(node).write_gate() is None, "writes go on")

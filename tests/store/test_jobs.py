@@ -124,8 +124,9 @@ async def test_merge(tmp_path: Path, jobs: RealJobs, drop_tombstones: bool) -> N
     answer = await jobs.run(MERGE, params)
     assert rows_of(tmp_path, answer["table"]) == (live(newest) if drop_tombstones else in_order(newest))
     (tmp_path / names.table_name(refs[2].digest)).unlink()
-    with pytest.raises(Corrupt, match=f"{refs[2].name}.* is missing"):
+    with pytest.raises(Corrupt, match=refs[2].name) as refused:
         await jobs.run(MERGE, params)
+    assert refused.value.detail == {"path": str(tmp_path / names.table_name(refs[2].digest))}
 
 
 async def test_a_merge_refuses_corruption_and_leaves_no_table(tmp_path: Path, jobs: RealJobs) -> None:

@@ -105,8 +105,9 @@ def test_a_missing_table_is_named(tmp_path: Path) -> None:
     ref = write_table(DISK, str(tmp_path), in_order(some_rows(random.Random(1), 5)), 256)
     assert ref is not None
     (tmp_path / names.table_name(ref.digest)).unlink()
-    with pytest.raises(Corrupt, match=f"{ref.name}.* is missing"):
+    with pytest.raises(Corrupt, match=ref.name) as refused:
         LsmTree.open(DISK, str(tmp_path), manifest_of(ref, index=5), 0)
+    assert refused.value.detail == {"path": str(tmp_path / names.table_name(ref.digest))}
 
 
 def test_collect_leaves_what_somebody_needs(tmp_path: Path) -> None:

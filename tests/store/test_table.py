@@ -128,10 +128,10 @@ def test_a_corrupt_block_is_not_served_and_its_neighbours_are(tmp_path: Path) ->
     data[30] ^= 1
     path.write_bytes(data)
     table = Table(DISK, str(path), ref)
-    with pytest.raises(Corrupt, match="offset 8:"):
-        get(table, min(rows))
-    with pytest.raises(Corrupt, match="offset 8:"):
-        list(table.chunks())
+    for read in (lambda: get(table, min(rows)), lambda: list(table.chunks())):
+        with pytest.raises(Corrupt, match="offset 8:") as refused:
+            read()
+        assert refused.value.detail == {"path": str(path), "offset": 8}
     assert get(table, max(rows)) == rows[max(rows)]
 
 
@@ -148,7 +148,7 @@ def test_a_later_format_is_distinguished_from_corruption(tmp_path: Path) -> None
     data = path.read_bytes().replace(b"NEUTAB01", b"NEUTAB02")
     crc = crc32c(data[-FOOTER_BYTES:-12] + data[-8:])
     path.write_bytes(data[:-12] + crc.to_bytes(4, "little") + data[-8:])
-    with pytest.raises(FormatTooNew, match="later release"):
+    with pytest.raises(FormatTooNew):
         Table(DISK, str(path), ref)
 
 

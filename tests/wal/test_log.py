@@ -290,8 +290,9 @@ def test_a_corrupt_frame_is_never_served(bench: Bench) -> None:
     byte = file.pread(1, offset + 60)
     file.pwrite(bytes([byte[0] ^ 4]), offset + 60)
     file.close()
-    with pytest.raises(Corrupt, match=r"\.wal: entries 1\.\.3 are corrupt"):
+    with pytest.raises(Corrupt, match=r"\.wal: .* 1\.\.3 ") as refused:
         bench.log.read_frames(0, 3)
+    assert refused.value.detail == {"path": path}
     assert len(bench.log.read_frames(2, 3)) == 1
 
 

@@ -94,8 +94,9 @@ def test_nothing_readable_is_corruption() -> None:
         slots_on(disk).read()
     disk.unlink(PATH)
     assert not slots_on(disk).exists()
-    with pytest.raises(Corrupt, match="missing"):
+    with pytest.raises(Corrupt) as refused:
         slots_on(disk).read()
+    assert refused.value.detail == {"path": PATH} and isinstance(refused.value.__cause__, FileNotFoundError)
 
 
 def test_a_failed_sync_is_final() -> None:

@@ -41,8 +41,9 @@ def test_headers_alone_leave_bodies_unread() -> None:
     assert isinstance(bench.disk, SimDisk)
     bench.disk.flip(path, offset + length - 1, 0)
     assert len(verify_segment(bench.disk, path, bodies=False).headers) == 3
-    with pytest.raises(Corrupt, match=r"entries 1\.\.1 at offset 64 fail"):
+    with pytest.raises(Corrupt, match=r" 1\.\.1 ") as refused:
         verify_segment(bench.disk, path)
+    assert refused.value.detail == {"path": path, "offset": 64, "first_index": 1}
 
 
 def test_a_copy_cut_short() -> None:
