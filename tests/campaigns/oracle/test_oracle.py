@@ -47,7 +47,7 @@ BUGS = (
     Mutation(
         "two votes in one term",
         "neumann.raft.election",
-        "Election.answer",
+        "Election.reply",
         'free = state.voted_for == candidate or (state.voted_for == NO_CANDIDATE and state.leader == "")\n',
         "free = True\n"
         "        if not request.pre and state.role is Role.FOLLOWER:\n"
