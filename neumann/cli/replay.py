@@ -32,7 +32,7 @@ from neumann.errors import NeumannError
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.node.quorum_loss import steps_after_bootstrap
-from neumann.restore.coverage import NO_CLUSTER, other_rows
+from neumann.restore.coverage import NO_CLUSTER, compare_restored
 from neumann.restore.entries import EntrySummary, entries_around
 from neumann.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
 from neumann.restore.plan import Plan, Request
@@ -150,22 +150,8 @@ def _compare_rows(call: Call, summary: Mapping[str, Any], restored: Restored) ->
     except NeumannError as error:
         call.note(f"not compared with the running cluster: {error.message}")
         return
-    if "cluster_id" not in status:
-        return
-    archive, running = status["archive"], (status["cluster_id"], status["timeline"])
-    is_same_index = archive["through"] == restored.reached_index <= stats["index"]
-    if (
-        running != (summary["cluster_id"], summary["cut"]["timeline"])
-        or not is_same_index
-        or archive["lag_entries"]
-    ):
-        return
-    if stats["content_digest"] != restored.digest.hex():
-        here = f"{output.count(restored.rows)} rows were restored, and they are not the "
-        raise other_rows(
-            f"{here}{output.count(stats['total_entries'])} of the cluster", restored.reached_index
-        )
-    call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
+    if compare_restored(restored, summary["cluster_id"], summary["cut"]["timeline"], status, stats):
+        call.note(f"the running cluster has the same {output.count(restored.rows)} rows")
 
 
 def _execute(env: Env, plan: Plan, call: Call) -> RestoreReport:

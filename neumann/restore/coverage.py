@@ -14,6 +14,7 @@ from neumann.archive.sources import Source
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.names import Paths
+from neumann.format.restored import Restored
 from neumann.remedy import admin_command
 from neumann.restore.path import Window, empty_snapshots, snapshots_in, windows
 from neumann.store.manifests import load_newest
@@ -122,10 +123,26 @@ def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
     if (segment := catalog.last_to_begin(timeline, index)) is not None:
         end = catalog.scan(segment, bodies=False).last
         if end.index == index and end.chain != chain:
-            raise other_rows(f"the log in {location} leads to other rows than the cluster's own", index)
+            raise _other_rows(f"the log in {location} leads to other rows than the cluster's own", index)
 
 
-def other_rows(what: str, index: int) -> WrongHistory:
+def compare_restored(
+    restored: Restored, cluster_id: str, timeline: str, status: Mapping[str, Any], stats: Mapping[str, Any]
+) -> bool:
+    """WrongHistory if a running node has other rows than a restore of this cluster and timeline. False if
+    they cannot be compared, because the node is on another timeline or has written since."""
+    if (status.get("cluster_id"), status.get("timeline")) != (cluster_id, timeline):
+        return False
+    archive, index = status["archive"], restored.reached_index
+    if archive["lag_entries"] or not archive["through"] == index <= stats["index"]:
+        return False
+    if stats["content_digest"] != restored.digest.hex():
+        what = f"{restored.rows:,} rows were restored, and they are not the {stats['total_entries']:,}"
+        raise _other_rows(f"{what} of the cluster", index)
+    return True
+
+
+def _other_rows(what: str, index: int) -> WrongHistory:
     """The error for a state that differs from the cluster's at the same index of the same timeline."""
     return WrongHistory(
         f"{what} at index {index}",
