@@ -18,7 +18,7 @@ _BLOCK_ROW_BYTES = 200
 """What a row of a decoded block costs CPython besides its bytes: four objects, and their slots."""
 _ROW_BYTES = 320
 """What a single row costs besides its bytes: five objects, and its slot in a dictionary."""
-_PRINTS_BYTES = 82
+_FINGERPRINTS_BYTES = 82
 """What the fingerprints of a block cost besides their bytes: an object, and its slot."""
 
 BlockId = tuple[bytes, int]
@@ -37,8 +37,8 @@ class BlockCache:
         self._entries: OrderedDict[BlockId, tuple[Columns, int]] = OrderedDict()
         self._read_lately: set[BlockId] = set()
         self._read_lately_bytes = 0
-        self._prints: deque[tuple[list[str | None], int, int, int]] = deque()
-        self._prints_bytes = 0
+        self._fingerprints: deque[tuple[list[str | None], int, int, int]] = deque()
+        self._fingerprints_bytes = 0
         self._mutex = Mutex()
 
     def block(self, block: BlockId) -> Columns | None:
@@ -63,7 +63,7 @@ class BlockCache:
             return True
         self._read_lately.add(block)
         self._read_lately_bytes += raw_bytes
-        if self._read_lately_bytes > self.bytes_max - self._prints_bytes:
+        if self._read_lately_bytes > self.bytes_max - self._fingerprints_bytes:
             self._read_lately, self._read_lately_bytes = set(), 0
         return False
 
@@ -76,22 +76,22 @@ class BlockCache:
                 self.size_bytes += cost
                 self._evict()
 
-    def keep_prints(self, kept: list[str | None], first: int, prints: Sequence[str]) -> None:
+    def keep_fingerprints(self, kept: list[str | None], first: int, fingerprints: Sequence[str]) -> None:
         """Put the fingerprints of some blocks into a table's own list, from position `first` on, where a
         lookup finds them without a search. They get at most half of the cache. The oldest are evicted first,
         and their slots are None again."""
-        cost = PRINT_BYTES * sum(map(len, prints)) + _PRINTS_BYTES * len(prints)
+        cost = PRINT_BYTES * sum(map(len, fingerprints)) + _FINGERPRINTS_BYTES * len(fingerprints)
         with self._mutex:
             if cost > self.bytes_max // 2:
                 return
-            kept[first : first + len(prints)] = prints
-            self._prints.append((kept, first, len(prints), cost))
-            self._prints_bytes += cost
+            kept[first : first + len(fingerprints)] = fingerprints
+            self._fingerprints.append((kept, first, len(fingerprints), cost))
+            self._fingerprints_bytes += cost
             self.size_bytes += cost
-            while self._prints_bytes > self.bytes_max // 2:
-                old, position, count, old_bytes = self._prints.popleft()
+            while self._fingerprints_bytes > self.bytes_max // 2:
+                old, position, count, old_bytes = self._fingerprints.popleft()
                 old[position : position + count] = [None] * count
-                self._prints_bytes -= old_bytes
+                self._fingerprints_bytes -= old_bytes
                 self.size_bytes -= old_bytes
             self._evict()
 

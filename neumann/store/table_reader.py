@@ -75,13 +75,13 @@ class Table:
         self._bounds = (*self._first_keys, self._index.last_key + "\0")
         # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
         # rows, and as [-1] for keys before them.
-        self._prints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
+        self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
     def peek(self, key: str, mark: str) -> PeekResult:
         """The row, if no disk read is needed. `mark` is its fingerprint: format.table.print_of(key)."""
         number = bisect_right(self._bounds, key) - 1
-        prints = self._prints[number]
-        if prints is not None and mark not in prints:
+        fingerprints = self._fingerprints[number]
+        if fingerprints is not None and mark not in fingerprints:
             return None
         block = self._cache.block((self._digest, number))
         return COLD if block is None else _find(block, key)
@@ -92,16 +92,16 @@ class Table:
         HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
         """
         number = bisect_right(self._bounds, key) - 1
-        prints = self._prints[number]
-        if prints is None:
-            prints = self._load_prints(number)
-        if mark not in prints:
+        fingerprints = self._fingerprints[number]
+        if fingerprints is None:
+            fingerprints = self._load_prints(number)
+        if mark not in fingerprints:
             return None
         block = self._digest, number
         if (rows := self._cache.block(block)) is None:
             content = self._content(self._stored(number, number + 1), number)
             if not self._cache.note_read(block, len(content)):
-                version = table_format.find_version(content, prints.index(mark), key)
+                version = table_format.find_version(content, fingerprints.index(mark), key)
                 return version or _find(self._rows(content, number), key)
             rows = self._rows(content, number)
             self._cache.put_rows(block, rows, len(content))
@@ -153,7 +153,7 @@ class Table:
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         rows = tombstones = raw_bytes = 0
         before = ""
-        prints: list[bytes] = []
+        fingerprints: list[bytes] = []
         for number, first_key in enumerate(self._first_keys):
             where = f"{self.path}, offset {self._starts[number]}"
             content, block = self._decode(self._stored(number, number + 1), number)
@@ -165,13 +165,13 @@ class Table:
             rows += len(keys)
             tombstones += block.count_tombstones()
             raw_bytes += len(content)
-            prints.append(table_format.prints_of(keys))
+            fingerprints.append(table_format.prints_of(keys))
             if rows != self._index.row_ends[number]:
                 raise Corrupt(f"{where}: the row count does not match the index")
             yield block
             if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
-                self._check_filter(number // FILTER_BLOCKS, b"".join(prints))
-                prints.clear()
+                self._check_filter(number // FILTER_BLOCKS, b"".join(fingerprints))
+                fingerprints.clear()
         actual = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
         if actual != self.ref:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
@@ -189,19 +189,19 @@ class Table:
         for number in range(0, len(self._first_keys), FILTER_BLOCKS):
             self._read_filter(number // FILTER_BLOCKS)
 
-    def _check_filter(self, number: int, prints: bytes) -> None:
-        if self._read_filter(number) != prints:
+    def _check_filter(self, number: int, fingerprints: bytes) -> None:
+        if self._read_filter(number) != fingerprints:
             where = f"{self.path}, offset {self._index.filter_extent(number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
     def _load_prints(self, number: int) -> str:
         """Read the filter that covers block `number`, and return the fingerprints of this block."""
         first = number - number % FILTER_BLOCKS
-        prints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
+        fingerprints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
         before = self._index.rows_before(first)
         ends = [rows - before for rows in self._index.row_ends[first : first + FILTER_BLOCKS]]
-        parts = [prints[start:end] for start, end in pairwise((0, *ends))]
-        self._cache.keep_prints(self._prints, first, parts)
+        parts = [fingerprints[start:end] for start, end in pairwise((0, *ends))]
+        self._cache.keep_fingerprints(self._fingerprints, first, parts)
         return parts[number - first]
 
     def _read_filter(self, number: int) -> bytes:

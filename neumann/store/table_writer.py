@@ -45,7 +45,7 @@ class TableWriter:
         self._first_keys: list[str] = []
         self._ends: list[int] = []
         self._row_ends: list[int] = []
-        self._prints: list[bytes] = []
+        self._fingerprints: list[bytes] = []
         self._last_key = ""
         self._rows = self._tombstones = self._raw_bytes = 0
         self._digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
@@ -78,8 +78,10 @@ class TableWriter:
         if not self._rows:
             return None
         index = Index(self._first_keys, self._ends, self._row_ends, self._last_key)
-        for first in range(0, len(self._prints), FILTER_BLOCKS):
-            self._append(table_format.encode_filter(b"".join(self._prints[first : first + FILTER_BLOCKS])))
+        for first in range(0, len(self._fingerprints), FILTER_BLOCKS):
+            self._append(
+                table_format.encode_filter(b"".join(self._fingerprints[first : first + FILTER_BLOCKS]))
+            )
         digest = self._digest.digest()
         self._append(table_format.encode_end(index, self._rows, self._tombstones, self._raw_bytes, digest))
         self._flush()
@@ -107,7 +109,7 @@ class TableWriter:
         self._append(table_format.encode_block(content))
         self._ends.append(self._written_bytes + self._pending_bytes)
         self._row_ends.append(self._rows)
-        self._prints.append(table_format.prints_of(rows.keys))
+        self._fingerprints.append(table_format.prints_of(rows.keys))
 
     def _append(self, data: bytes) -> None:
         self._pending.append(data)
