@@ -44,7 +44,7 @@ class Held:
     def env(self) -> Env:
         env = real_env()
         env.disk, env.jobs = _HeldDisk(self), _HeldJobs(self)
-        env.io_thread = lambda name: _held_lane(name, self)
+        env.io_thread = lambda name: _held_io_thread(name, self)
         return env
 
 
@@ -85,7 +85,7 @@ class _HeldJobs(RealJobs):
         return await super().run(function, params)
 
 
-def _held_lane(name: str, held: Held) -> IoThread:
+def _held_io_thread(name: str, held: Held) -> IoThread:
     io_thread = RealIoThread(name)
     if name == "read":
         submit = io_thread.submit

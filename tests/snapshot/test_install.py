@@ -31,7 +31,7 @@ from tests.support.histories import SEGMENT_BYTES, Cluster
 JOINER = Paths("/joiner")
 
 
-class InlineLane:
+class InlineThread:
     """An env.Lane that runs everything at once."""
 
     def submit(self, work: Callable[[], Any], done: Any) -> None:
@@ -107,7 +107,7 @@ def fetch(
     leader: Leader, disk: SimDisk, offer: SnapshotOffer | None = None, **more: Any
 ) -> install.FetchedSnapshot:
     return asyncio.run(
-        install.fetch(leader, "h:1", offer, disk, InlineLane(), JOINER, **more)  # type: ignore[arg-type]
+        install.fetch(leader, "h:1", offer, disk, InlineThread(), JOINER, **more)  # type: ignore[arg-type]
     )
 
 

@@ -79,7 +79,7 @@ class Node:
         pace: Pace,
         rng: random.Random,
         *failures: Exception,
-        lane_pace: Pace | None = None,
+        io_thread_pace: Pace | None = None,
     ) -> None:
         manifest = load_newest(disk, STORE) or manifest_of()
         self.rng = rng
@@ -89,7 +89,7 @@ class Node:
         self.failures: list[Exception] = []
         self.wait_s = 0.0
         jobs = FailingJobs(SimJobs(process.loop, disk, pace, rng), *failures)
-        io_thread = SimIoThread(process, lane_pace or pace, rng)
+        io_thread = SimIoThread(process, io_thread_pace or pace, rng)
         self.checkpointer = Checkpointer(disk, jobs, io_thread, self.store, self)
 
     # checkpoint.Owner
@@ -379,7 +379,7 @@ def test_a_new_table_that_rots_before_it_is_opened_is_repaired() -> None:
     log = one_marker()
     with SimLoop() as loop:
         process, disk = loop.process("node"), new_disk(log)
-        node = Node(process, disk, FAST, random.Random(1), lane_pace=SLOW)
+        node = Node(process, disk, FAST, random.Random(1), io_thread_pace=SLOW)
         rotten: list[str] = []
 
         def flip(path: str) -> None:
@@ -432,7 +432,7 @@ def test_a_snapshot_submitted_during_the_start_is_not_cleared_away() -> None:
     log = one_marker()
     with SimLoop() as loop:
         process, disk = loop.process("node"), new_disk(log)
-        node = Node(process, disk, FAST, random.Random(1), lane_pace=Pace(slowness=2000))
+        node = Node(process, disk, FAST, random.Random(1), io_thread_pace=Pace(slowness=2000))
 
         async def work() -> None:
             starting = asyncio.create_task(node.checkpointer.start())

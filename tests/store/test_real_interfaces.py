@@ -61,7 +61,7 @@ async def checkpoints(directory: Path) -> None:
     state = MachineState.from_manifest(store.manifest)
     owner = Owner()
     made, failures = owner.made, owner.failures
-    jobs, io_thread, read_lane = RealJobs(), RealIoThread("checkpoint"), RealIoThread("read")
+    jobs, io_thread, read_thread = RealJobs(), RealIoThread("checkpoint"), RealIoThread("read")
     checkpointer = Checkpointer(disk, jobs, io_thread, store, owner)
     await checkpointer.start()
     for number in range(MARKERS):
@@ -83,17 +83,17 @@ async def checkpoints(directory: Path) -> None:
         expected = store.view().scan()
         frozen = store.freeze(state.applied, state.time_ns)
         checkpointer.submit(marker, frozen, state.copy(), log.pieces(path, after, log.last.index))
-        assert await read_lane.run(store.view().scan) == expected
+        assert await read_thread.run(store.view().scan) == expected
         if number >= FAN - 1:
             await checkpointer.drain()
             assert failures == []
-            assert await read_lane.run(store.view().scan) == expected
+            assert await read_thread.run(store.view().scan) == expected
     assert failures == [] and len(made) == MARKERS
     assert made[FAN - 1].compaction is not None and made[-1].compaction is None and len(made[-1].tables) < FAN
     await checkpointer.close()
     await jobs.close()
     io_thread.close()
-    read_lane.close()
+    read_thread.close()
     assert load_newest(disk, str(directory)) == made[-1]
     reopened = LsmTree.open(disk, str(directory), made[-1], 0)
     assert reopened.view().scan() == expected

@@ -37,7 +37,7 @@ class Point(NamedTuple):
     lasts: bool
 
 
-def needs_room(change: Change) -> bool:
+def needs_space(change: Change) -> bool:
     """Whether a file system may need a new block for this change."""
     if change.what in (*_TAKES_NAMES, "allocate"):
         return True
@@ -53,7 +53,7 @@ def is_in_place(change: Change) -> bool:
     return is_slot or ("/raft/wal/" in change.path and does.change.offset > 0)
 
 
-class Roomless(Witness):
+class FullDisk(Witness):
     """A world whose watched machine finds no room at one point. Clients and service managers try again.
 
     `found_none`: the first change that found no room.
@@ -67,16 +67,16 @@ class Roomless(Witness):
         self.point: Point | None = None
         self.found_none: Change | None = None
         self._since_s = 0.0
-        self.watched.disk.has_no_room = self._has_no_room
+        self.watched.disk.has_no_room = self._is_full
 
-    def _has_no_room(self, change: Change) -> bool:
+    def _is_full(self, change: Change) -> bool:
         point = self.point
         if point is None or len(self.changes) < point.number:
             return False
         if self.found_none is None:
             self.found_none, self._since_s = change, self.loop.time()
             return True
-        return point.lasts and self.loop.time() < self._since_s + LASTS_S and needs_room(change)
+        return point.lasts and self.loop.time() < self._since_s + LASTS_S and needs_space(change)
 
     async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
         """Start again and again, as a service manager does, as long as the node reports a full disk."""
@@ -172,15 +172,15 @@ def _changes(name: str, seed: int) -> tuple[Change, ...]:
 def points(name: str, seed: int = 1, *, in_place: bool = False) -> Iterator[Point]:
     """All points of a run that need room or, with `in_place`, that write into existing room."""
     for number, change in enumerate(_changes(name, seed)):
-        if is_in_place(change) if in_place else needs_room(change):
+        if is_in_place(change) if in_place else needs_space(change):
             yield Point(number, change, False)
             yield Point(number, change, True)
 
 
-def run_into(name: str, point: Point, seed: int = 1, *, no_room_errno: int = errno.ENOSPC) -> Roomless:
+def run_into(name: str, point: Point, seed: int = 1, *, no_space_errno: int = errno.ENOSPC) -> FullDisk:
     """Repeat the run to which `point` belongs, with no room there. Violation, with the point as a note."""
-    world = make(Roomless, name, seed)
-    world.point, world.watched.disk.no_room_errno = point, no_room_errno
+    world = make(FullDisk, name, seed)
+    world.point, world.watched.disk.no_space_errno = point, no_space_errno
     try:
         live(name, world)
         found = world.found_none

@@ -91,7 +91,7 @@ class Restart:
         replica = self._member()
         if replica is None or not self._promise.is_member:
             return
-        self._judge_files()
+        self._check_files()
         await (self._lead(replica) if len(self._seen.machines) == 1 else self._follow(replica))
 
     async def _start(self) -> None:
@@ -142,7 +142,7 @@ class Restart:
             f"it reported snapshot {promise.snapshot} and its newest is {found.snapshot}",
         )
 
-    def _judge_files(self) -> None:
+    def _check_files(self) -> None:
         machine, seen = self._machine, self._seen
         newest = publish.newest_complete(machine.disk, machine.paths.snapshots)
         index = newest.index if newest is not None else 0

@@ -95,4 +95,4 @@ def test_a_segment_that_found_no_space_is_made_without_another_write() -> None:
 def test_a_full_quota_is_a_full_disk() -> None:
     """EDQUOT stopped the node where it waits after ENOSPC: in a flush, a manifest and a publication."""
     for what, path in (("write", "/store/flush"), ("rename", ".manifest"), ("mkdir", "/raft/snapshots/")):
-        run_into("alone", point("alone", what, path, lasts=False, last=True), no_room_errno=errno.EDQUOT)
+        run_into("alone", point("alone", what, path, lasts=False, last=True), no_space_errno=errno.EDQUOT)

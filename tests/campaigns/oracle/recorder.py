@@ -73,7 +73,7 @@ class Recorder(World):
         self._open: Step | None = None
         self._rounds: dict[str, int] = {}
         self._asked: dict[str, dict[int, int]] = {}
-        self._counted_anew: set[int] = set()
+        self._recounted: set[int] = set()
         self._silent_ticks: dict[str, int] = {}
         self._listening = _Listening(lenient)
         super().__init__(voters, "", blank, seed, self._listening, **limits)
@@ -258,9 +258,9 @@ class Recorder(World):
         """Forget confirmed reads. Reads during which the members changed are not compared."""
         for token, _ in step.reads:
             self._asked[core.node_id].pop(token, None)
-        if any(token in self._counted_anew for token, _ in step.reads):
+        if any(token in self._recounted for token, _ in step.reads):
             step.allowed.add("reads counted anew")
-            step.reads = [read for read in step.reads if read[0] not in self._counted_anew]
+            step.reads = [read for read in step.reads if read[0] not in self._recounted]
 
     def _note_rounds(self, name: str, core: Raft, role_before: Role) -> None:
         """Note how many rounds the leader has begun, and which reads still wait."""
@@ -275,7 +275,7 @@ class Recorder(World):
     def _tell_members(self, step: Step, core: Raft) -> None:
         """etcd changes its members when ours do: a leader does so before it proposes, unless it removes
         itself."""
-        self._counted_anew.update(self._asked[core.node_id])
+        self._recounted.update(self._asked[core.node_id])
         change = {"do": "members", **words.members(core.configuration)}
         proposes = bool(step.do) and step.do[0]["do"] == "propose"
         step.do.insert(0 if proposes and core.is_voter else len(step.do), change)

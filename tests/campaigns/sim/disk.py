@@ -137,7 +137,7 @@ class SimDisk:
         self.is_dead = False
         self.record: list[Change] | None = None
         self.has_no_room: Callable[[Change], bool] | None = None
-        self.no_room_errno = errno.ENOSPC
+        self.no_space_errno = errno.ENOSPC
 
     # --- the world's side ------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class SimDisk:
         successor = self._successor()
         successor._pending = self._pending
         successor.is_read_only, successor.record = self.is_read_only, self.record
-        successor.has_no_room, successor.no_room_errno = self.has_no_room, self.no_room_errno
+        successor.has_no_room, successor.no_space_errno = self.has_no_room, self.no_space_errno
         return successor
 
     def fork(self) -> SimDisk:
@@ -222,7 +222,7 @@ class SimDisk:
             raise SimCrash(f"{what} {path}")
         change = Change(what, path, does)
         if self.has_no_room is not None and self.has_no_room(change):
-            raise _error(self.no_room_errno, path)
+            raise _error(self.no_space_errno, path)
         self.operations += 1
         if self.record is not None:
             self.record.append(change)

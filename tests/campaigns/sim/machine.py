@@ -151,7 +151,7 @@ class Machine:
         known = self.rotten.items()
         return {rotten.kind for at, rotten in known if at == path or rotten.inode == inode}
 
-    def began_anew(self) -> None:
+    def began_again(self) -> None:
         """It gave up its state. Damage in the old state no longer matters, but its new files may have rotted
         before anybody saw them."""
         self.rotten = {path: old for path, old in self.rotten.items() if self._inode(path) == old.inode}

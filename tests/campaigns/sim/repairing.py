@@ -37,7 +37,7 @@ async def repair_file(world: World) -> None:
         machine.stops_for_rot = 0
         member_s = now_s = world.loop.time()
         deadline_s = now_s + LIMIT_S
-        while not await _is_whole(machine):
+        while not await _is_intact(machine):
             now_s = world.loop.time()
             require(now_s < deadline_s, f"{machine.name} has damage that nobody mends")
             if world.replica(machine) is not None:
@@ -50,7 +50,7 @@ async def repair_file(world: World) -> None:
         machine.made_whole()
 
 
-def move_damaged_away(world: World, message: str) -> bool:
+def move_corrupt_away(world: World, message: str) -> bool:
     """Follow the remedy of a wal-push that refuses an existing copy. Violation if that copy is good.
 
     A `cp` copied a segment that rotted meanwhile, and its leader stopped before it read the segment again. No
@@ -69,7 +69,7 @@ def move_damaged_away(world: World, message: str) -> bool:
     return False
 
 
-async def _is_whole(machine: Machine) -> bool:
+async def _is_intact(machine: Machine) -> bool:
     """Whether everything on the machine is good. Not yet, if it is down or stops: then it met damage. Also
     not yet while it is no member for a moment, because it installs a snapshot."""
     node, process = machine.node, machine.process

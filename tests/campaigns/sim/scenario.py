@@ -21,7 +21,7 @@ from tests.campaigns.sim.faults import CLOCK_FAULTS, RARE, draw, trouble
 from tests.campaigns.sim.keeping import keep_all_up, watch
 from tests.campaigns.sim.loop import ProcessDied
 from tests.campaigns.sim.operator import PAUSE_MAX_S
-from tests.campaigns.sim.repairing import REMEDY_S, move_damaged_away, repair_file
+from tests.campaigns.sim.repairing import REMEDY_S, move_corrupt_away, repair_file
 from tests.campaigns.sim.world import World
 
 CLIENT_COUNT = 7
@@ -250,7 +250,7 @@ async def _flush_archive(world: World) -> None:
     try:
         await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
     except OutcomeUnknown as error:
-        if not move_damaged_away(world, error.message):
+        if not move_corrupt_away(world, error.message):
             raise
         await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
 

@@ -341,7 +341,7 @@ class World:
         self._storages[name] = storage_id
         machine.disks += 1
         machine.asked_to_rejoin = None
-        machine.began_anew()
+        machine.began_again()
         return None
 
     def _check(self, name: str, member: Replica, before: _Seen | None) -> None:

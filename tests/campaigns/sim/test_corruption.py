@@ -21,7 +21,7 @@ from tests.campaigns.sim.checkers.replicas import compare_rows
 from tests.campaigns.sim.interfaces import Pace
 from tests.campaigns.sim.keeping import form, keep_all_up, watch
 from tests.campaigns.sim.machine import Machine, Rotten
-from tests.campaigns.sim.repairing import move_damaged_away, repair_file
+from tests.campaigns.sim.repairing import move_corrupt_away, repair_file
 from tests.campaigns.sim.rot import log_spots, rot
 from tests.campaigns.sim.settings import ARCHIVE, make_config
 from tests.campaigns.sim.test_catching_up import LIMIT_S, formed, write
@@ -389,7 +389,7 @@ def test_a_corrupt_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() 
         with pytest.raises(OutcomeUnknown, match="exit status 9") as refused:
             await process.call(node.archive_flush(LIMIT_S))
         assert read_file(world.shared, copy) == corrupt
-        assert move_damaged_away(world, refused.value.message)
+        assert move_corrupt_away(world, refused.value.message)
         await process.call(node.archive_flush(LIMIT_S))
         assert read_file(world.shared, copy) == read_file(world.leading().disk, path)
         world.check_files()
