@@ -211,11 +211,11 @@ def directory_lost(data_dir: str, cause: str) -> StorageFailed:
 
 def all_error_classes() -> dict[str, type[NeumannError]]:
     """`code` -> class, to turn an error response back into its exception."""
-    found: dict[str, type[NeumannError]] = {}
+    classes: dict[str, type[NeumannError]] = {}
     queue: list[type[NeumannError]] = [NeumannError]
     while queue:
         cls = queue.pop()
         if "code" in vars(cls):  # a subclass without its own code travels as its base class
-            found[cls.code] = cls
+            classes[cls.code] = cls
         queue.extend(cls.__subclasses__())
-    return found
+    return classes

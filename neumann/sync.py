@@ -113,11 +113,11 @@ class Store(LocksAndWatches):
         self._running_thread()
         if self._in_process is not None:  # a switch of threads costs many times the read
             table, key = arguments.text("table", table), arguments.text("key", key)
-            found = self._in_process._read_in_thread(table, key)
-            if found is None:
+            version = self._in_process._read_in_thread(table, key)
+            if version is None:
                 return None
-            if isinstance(found, tuple):
-                return Row(table, key, command.unpack_value(found[0] or b""), found[1], found[2])
+            if isinstance(version, tuple):
+                return Row(table, key, command.unpack_value(version[0] or b""), version[1], version[2])
         return self._run(self._store.get(table, key, stale=stale))
 
     def put(

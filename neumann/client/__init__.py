@@ -8,6 +8,7 @@ rows.py        rows and batch operations
 arguments.py   argument validation
 watch.py       watches
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
+backup.py      backups that a client takes
 background.py  work that outlives a call
 blocking.py    locks and watches for neumann.sync
 store.py       the base class of the client and the embedded store

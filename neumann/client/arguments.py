@@ -18,33 +18,33 @@ from neumann.query.statement import Params
 def text(name: str, value: object) -> str:
     """The argument as a plain string; a subclass such as an enum member counts by its value."""
     if not isinstance(value, str):
-        raise _wrong(name, "a string", value)
+        raise _invalid(name, "a string", value)
     if not value.isascii():
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise _wrong(name, "valid Unicode", value) from None
+            raise _invalid(name, "valid Unicode", value) from None
     return value if type(value) is str else str.__str__(value)
 
 
 def count(name: str, value: object) -> int | None:
     """An optional 64-bit integer."""
     if value is not None and (not isinstance(value, int) or not -(2**63) <= value < 2**63):
-        raise _wrong(name, "an integer", value)
+        raise _invalid(name, "an integer", value)
     return value
 
 
 def seconds(name: str, value: Any, *, may_be_zero: bool = False) -> float:
     """A duration in seconds."""
     if not command.is_number(value) or not (value > 0 or (may_be_zero and value == 0)):
-        raise _wrong(name, f"a number of seconds, {'0 or more' if may_be_zero else 'above 0'}", value)
+        raise _invalid(name, f"a number of seconds, {'0 or more' if may_be_zero else 'above 0'}", value)
     return float(value)
 
 
 def items(name: str, value: object) -> list[Any]:
     """The elements of any iterable but a string. A generator is consumed once."""
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
-        raise _wrong(name, "a list", value)
+        raise _invalid(name, "a list", value)
     return list(value)
 
 
@@ -64,8 +64,8 @@ def _sql_value(value: object) -> Any:
         return bytes(value)
     if value is None or isinstance(value, float | bytes):
         return value
-    raise _wrong("a parameter", "a string, a number, bytes or None", value)
+    raise _invalid("a parameter", "a string, a number, bytes or None", value)
 
 
-def _wrong(name: str, expected: str, value: object) -> BadInput:
+def _invalid(name: str, expected: str, value: object) -> BadInput:
     return BadInput(f"{name} must be {expected}, not {reprlib.repr(value)}")

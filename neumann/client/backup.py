@@ -15,11 +15,11 @@ from neumann.env.threads import Bridge
 from neumann.format.names import SNAPSHOTS
 from neumann.progress import Progress
 
-Operation = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
+AdminCall = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
 
 
 async def back_up(
-    operation: Operation,
+    operation: AdminCall,
     repository: PathLike,
     name: str,
     key_file: PathLike | None,

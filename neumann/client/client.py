@@ -130,8 +130,8 @@ class Client(Store):
         return await self._commit(plain)
 
     async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
-        answer = await self._call("query", (sql, params, stale, rows_max))
-        return QueryResult(list(answer[0]), list(answer[1]), answer[2])
+        response = await self._call("query", (sql, params, stale, rows_max))
+        return QueryResult(list(response[0]), list(response[1]), response[2])
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         return list(await self._call("tables", (bool(stale),)))
@@ -168,9 +168,9 @@ class Client(Store):
     ) -> tuple[Sequence[Any], int]:
         """A watch is a long poll, so it does not count against the limit on concurrent calls."""
         wait_s = min(wait_s, WATCH_S, self._timeout_s / 3)
-        asked = (table, prefix, since, wait_s, self.timeline or "")
-        changes, through = await self._ask(
-            self._here(), "watch", asked, self._deadline(), repeatable=True, attempt_s=wait_s + _ATTEMPT_S
+        params = (table, prefix, since, wait_s, self.timeline or "")
+        changes, through = await self._request(
+            self._here(), "watch", params, self._deadline(), repeatable=True, attempt_s=wait_s + _ATTEMPT_S
         )
         return changes, through
 
@@ -260,13 +260,13 @@ class Client(Store):
         async with contact.turns:
             deadline = contact.deadline(begun_s, self._timeout_s)
             attempt_s = _ATTEMPT_S if method == "get" else math.inf  # other requests may take long
-            answer = await self._ask(
+            response = await self._request(
                 contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
             )
             contact.responded_s = contact.loop.time()
-            return answer
+            return response
 
-    async def _ask(
+    async def _request(
         self,
         contact: Contact,
         method: str,

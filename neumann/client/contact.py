@@ -110,12 +110,12 @@ class Contact:
 
     async def _look_for_leader(self) -> None:
         with suppress(NeumannError):
-            found = await self._find()
-            if self._link is not None and found.leads:
+            link = await self._find()
+            if self._link is not None and link.leads:
                 self.leave(self._link)
-                self._link = found
+                self._link = link
             else:
-                found.close()
+                link.close()
 
     async def _find(self) -> Link:
         reasons: list[str] = []
@@ -132,8 +132,8 @@ class Contact:
             if follower is None:
                 reason = "; ".join(reasons)
                 raise Unavailable(f"no leader found: {reason}", remedy="is a majority running?")
-            found, follower = follower, None
-            return found
+            chosen, follower = follower, None
+            return chosen
         finally:
             if follower is not None:
                 follower.close()
@@ -144,10 +144,10 @@ class Contact:
         hello = await self._hello(address, reasons)
         if hello is None:
             return None
-        link, answer = hello
+        link, response = hello
         if link.leads or local.is_address(address):  # the local node forwards, and needs no credentials
             return link
-        leader = answer["members"].get(answer["leader"])
+        leader = response["members"].get(response["leader"])
         try:
             referred = None if leader is None else await self._hello(leader, reasons)
         except NeumannError:  # from this machine, that address reaches another cluster
@@ -155,7 +155,7 @@ class Contact:
         except BaseException:
             link.close()
             raise
-        if leader is not None and (referred is None or referred[1]["node_id"] != answer["leader"]):
+        if leader is not None and (referred is None or referred[1]["node_id"] != response["leader"]):
             if referred is not None:
                 referred[0].close()
             return link
@@ -181,7 +181,7 @@ class Contact:
                     await self.loop.create_unix_connection(lambda: link, sock=connected)
                 else:
                     await self.loop.create_connection(lambda: link, *split_address(address), ssl=context)
-                answer: dict[str, Any] = await link.call("hello", cluster.greeting())
+                response: dict[str, Any] = await link.call("hello", cluster.greeting())
         except BaseException as error:
             link.close()
             if isinstance(error, OSError | TimeoutError | Unavailable | OutcomeUnknown):
@@ -192,8 +192,8 @@ class Contact:
                 reasons.append(f"{address}: {text}")
                 return None
             raise
-        cluster.cluster_id, cluster.timeline = answer["cluster_id"], answer["timeline"]
+        cluster.cluster_id, cluster.timeline = response["cluster_id"], response["timeline"]
         if not local.is_address(address):
-            cluster.members = [one for one in answer["members"].values() if one]
-        link.leader, link.leads = answer["leader"], answer["leader"] == answer["node_id"]
-        return link, answer
+            cluster.members = [one for one in response["members"].values() if one]
+        link.leader, link.leads = response["leader"], response["leader"] == response["node_id"]
+        return link, response

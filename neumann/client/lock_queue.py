@@ -78,7 +78,7 @@ class Contender:
             number = failed.index
         self._ticket = f"{self._prefix}{number:020}"
         # Waiters that arrived together must not all look for a stalled queue at the same time.
-        return await self._wait_in_line(_STALL_S * (1 + number * _GOLDEN_RATIO % 1 / 2))
+        return await self._wait_in_queue(_STALL_S * (1 + number * _GOLDEN_RATIO % 1 / 2))
 
     async def withdraw(self) -> None:
         """Undo whatever `acquire` wrote or is still writing."""
@@ -91,7 +91,7 @@ class Contender:
             await asyncio.sleep(_IN_FLIGHT_S)
             await persist(self._undo, self._name, self._ttl)
 
-    async def _wait_in_line(self, poll_s: float) -> int:
+    async def _wait_in_queue(self, poll_s: float) -> int:
         self._since = await self._enqueue()
         while True:
             before, onward, lock = await self._look()

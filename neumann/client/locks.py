@@ -202,7 +202,7 @@ class Lock:
 
 @asynccontextmanager
 async def hold(store: Watchable, name: str, ttl: float, wait_s: float | None) -> AsyncIterator[Held]:
-    """See Store.lock."""
+    """Hold a lock for a block, which is cancelled if the lease ends."""
     lock, holder = Lock(store, name, ttl, wait_s), asyncio.current_task()
     assert holder is not None
     held = await lock.acquire()

@@ -116,8 +116,12 @@ class Rows(ABC):
     async def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""
         table, key = text("table", table), text("key", key)
-        found = await self._read(table, key, bool(stale))
-        return None if found is None else Row(table, key, command.unpack_value(found[0]), found[1], found[2])
+        version = await self._read(table, key, bool(stale))
+        return (
+            None
+            if version is None
+            else Row(table, key, command.unpack_value(version[0]), version[1], version[2])
+        )
 
     async def put(
         self,
@@ -207,7 +211,7 @@ class Rows(ABC):
             await self._delete(keys[middle:], table)
 
     async def _write(self, plain: command.Command) -> int:
-        """Commit a command. If a condition fails, the error says which one."""
+        """Commit a command. If a condition fails, the error reports which one."""
         if self._starting_watches:
             await self._await_watches()
         try:

@@ -69,12 +69,12 @@ class UrgentContact(Contact):
         with suppress(NeumannError):  # from here, a member's address may lead to something else
             if (hello := await self._hello(address, [])) is None:
                 return
-            found, current = hello[0], self._link
-            if not found.leader or (current and current.transport and current.leader == found.leader):
-                found.close()
+            link, current = hello[0], self._link
+            if not link.leader or (current and current.transport and current.leader == link.leader):
+                link.close()
                 return
             if current is not None:
                 self.leave(current)
-            self._link = found
+            self._link = link
             self._search_s = self.loop.time() + _ATTEMPT_S
-            self._retired.append(found)  # so that it is closed even if a search in flight replaces it
+            self._retired.append(link)  # so that it is closed even if a search in flight replaces it
