@@ -1,4 +1,4 @@
-"""The node process's side of the control socket: which applications are attached, and what they are told.
+"""The node process's side of the control socket: which applications are attached, and what is sent to them.
 
 embedded/attachment.py has the protocol.
 """

@@ -156,9 +156,9 @@ class EmbeddedStore(Store):
         node = self._own_node()
         self._direct_reads += 1
         if self._direct_reads % _READS_PER_YIELD:
-            found = read_now(node.host.replica, command.row_key(table, key))
-            if found is not COLD:
-                return found
+            version = read_now(node.host.replica, command.row_key(table, key))
+            if version is not COLD:
+                return version
         return await node.get(table, key, stale)
 
     def _read_in_thread(self, table: str, key: str) -> PeekResult:

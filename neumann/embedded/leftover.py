@@ -49,9 +49,9 @@ def compare(config: Config) -> Leftover:
     """Blocks, and holds no lock while it reads the repository. WrongHistory for rows of another cluster."""
     paths, location = Paths(config.node.data_dir), config.backup.protect
     try:
-        if (found := _sole_member(paths, config.node.id)) is None:
+        if (member := _sole_member(paths, config.node.id)) is None:
             return Leftover.KEPT
-        manifest, own = found
+        manifest, own = member
         history, is_empty = manifest.history, _never_held_a_row(manifest, own)
         with opened(location, config.backup.encryption_key_file) as (_, repository):
             archive = open_log(repository)
@@ -79,7 +79,7 @@ def compare(config: Config) -> Leftover:
 
 
 def set_aside(root: str) -> None:
-    """Make room for the restore of an EMPTY directory, which may belong to another cluster."""
+    """Clear an EMPTY directory, which may belong to another cluster, for a restore."""
     with contextlib.ExitStack() as stack:
         stack.callback(RealDisk().lock(Paths(root).lock))
         swap.set_aside(RealDisk(), Paths(root), "restore", RealClock().wall_ns())

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import faulthandler
 import logging
-import shlex
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -37,6 +36,7 @@ from neumann.errors import (
 )
 from neumann.format.rpc import error_to_wire
 from neumann.node.node import Node
+from neumann.remedy import admin_command
 from neumann.server.running import Running, running
 
 log = logging.getLogger(__name__)
@@ -243,8 +243,8 @@ def _restore(config: Config, why: str = "empty") -> None:
             if backup.encryption_key_file:
                 where += ["--encryption-key-file", backup.encryption_key_file]
             error.remedy = "two instances have written to this repository; " + "; ".join(
-                f"to keep {kept}: neumann-admin timeline-retire "
-                + shlex.join([*(other for other in timelines if other != kept), *where])
+                f"to keep {kept}: "
+                + admin_command("timeline-retire", *(other for other in timelines if other != kept), *where)
                 for kept in timelines
             )
         raise

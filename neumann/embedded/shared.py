@@ -58,7 +58,7 @@ class SharedStore(Client):
         return self
 
     async def ready(self, wait_s: float = WAIT_S) -> None:
-        """See Store.ready. This also waits until writes are replicated to a majority of `peers`."""
+        """Wait until the store is ready, and writes are replicated to a majority of `peers`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + arguments.seconds("wait_s", wait_s)
         await self._formed(deadline)
