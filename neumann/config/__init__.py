@@ -1,4 +1,4 @@
-"""The configuration: one frozen value for the whole process.
+"""The configuration: one frozen value for the entire process.
 
 `load` reads TOML text, the environment and the command line. `check` checks a `Config` that code has built.
 `changes` reports which changes a running node can apply.

@@ -49,6 +49,6 @@ def changes(running: Config, given: Config) -> Changes:
 
 def _keys() -> Iterator[tuple[str, Field[Any]]]:
     for section in fields(Config):
-        made: Any = section.default_factory
-        for key in fields(made):
+        section_type: Any = section.default_factory
+        for key in fields(section_type):
             yield section.name, key

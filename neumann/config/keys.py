@@ -48,11 +48,11 @@ def setting(
 ) -> Any:
     """One key. `size`: bytes, also as "64 MiB"; `duration`: seconds, also as "1d"; `reload`: a change takes
     effect while the node runs, else at a restart; `secret`: the value is never shown or stored."""
-    facts = {"text": text, "size": size, "duration": duration, "least": least, "most": most}
-    facts |= {"choices": choices, "reload": reload, "secret": secret}
+    metadata = {"text": text, "size": size, "duration": duration, "least": least, "most": most}
+    metadata |= {"choices": choices, "reload": reload, "secret": secret}
     if isinstance(default, dict):
-        return field(default_factory=dict, metadata=facts)
-    return field(default=default, metadata=facts, repr=not secret)
+        return field(default_factory=dict, metadata=metadata)
+    return field(default=default, metadata=metadata, repr=not secret)
 
 
 def hide(secret: object) -> str:
@@ -206,7 +206,7 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
-    """[limits]: what one client may ask for. docs/internals/format.md has the largest values."""
+    """[limits]: what one client may request. docs/internals/format.md has the largest values."""
 
     key_bytes_max: int = setting(KIB, "maximum size of a key", size=True, most=64 * KIB)
     value_bytes_max: int = setting(MIB, "maximum size of a value, as MessagePack", size=True, most=4 * MIB)
@@ -334,12 +334,12 @@ _SECURITY_FILES = (*_TLS_FILES, "token_file", "tokens_file")
 
 
 def check(
-    config: Config, places: Mapping[tuple[str, str], str] | None = None, *, needs_ports: bool = True
+    config: Config, origins: Mapping[tuple[str, str], str] | None = None, *, needs_ports: bool = True
 ) -> None:
     """Raise ConfigError for the first relation between keys that does not hold."""
     for section, key, message, remedy in _broken_relations(config, needs_ports):
-        place = (places or {}).get((section, key), "configuration")
-        raise refusal(place, section, key, message, remedy)
+        origin = (origins or {}).get((section, key), "configuration")
+        raise refusal(origin, section, key, message, remedy)
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -438,6 +438,6 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
         yield "wal", "archive_command", what, 'write "$OLDPWD/%p" instead of %p'
 
 
-def refusal(place: str, section: str, key: str, message: str, remedy: str) -> ConfigError:
+def refusal(origin: str, section: str, key: str, message: str, remedy: str) -> ConfigError:
     name = f"[{section}] {key}".strip()
-    return ConfigError(f"{place}: {name} {message}", remedy=remedy, detail={"place": place, "key": name})
+    return ConfigError(f"{origin}: {name} {message}", remedy=remedy, detail={"place": origin, "key": name})

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from neumann.config.keys import NODE_ID, Config, check, hide, refusal, split_address
 from neumann.errors import BadInput, ConfigError
+from neumann.remedy import admin_command
 
 _UNITS = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3}
 _SIZE = re.compile(r"([0-9]+)\s*([A-Za-z]*)")
@@ -37,7 +38,7 @@ _MEANT = {
     for words in (f"{section}{key}", key if section == "node" else f"{section}{key}")
 }
 """Names in the environment by their letters, so that NEUMANN_DATA_DIR finds NEUMANN_NODE__DATA_DIR."""
-_PLACE = re.compile(r"\(at line (\d+), column (\d+)\)")
+_POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 """Where tomllib found an error."""
 _KUBERNETES = re.compile(
     r"NEUMANN(_.+)?_(SERVICE_(HOST|PORT(_.+)?)=.*|PORT(_\d+_[A-Z]+)?=[a-z]+://.*|PORT_\d+_[A-Z]+_[A-Z]+=.*)",
@@ -57,7 +58,7 @@ class _Given(NamedTuple):
     """A value, and where it was given. `is_text`: it comes from the environment and must be converted."""
 
     value: object
-    place: str
+    origin: str
     is_text: bool = False
 
 
@@ -146,7 +147,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_peers(entries: list[str]) -> dict[str, str]:
-    """Node id -> address from ["n1=host:7878", ...]; ValueError says what is wrong. An entry may hold several
+    """Node id -> address from ["n1=host:7878", ...]; ValueError if one is invalid. An entry may hold several
     nodes, with commas or spaces between them."""
     peers: dict[str, str] = {}
     for entry in " ".join(entries).replace(",", " ").split():
@@ -172,13 +173,13 @@ def _from_tree(tree: Mapping[str, Any], where: str, lines: Mapping[_Key, list[in
     given: dict[_Key, _Given] = {}
     for section, body in tree.items():
         if section not in _KEYS or not isinstance(body, Mapping):
-            place = _place(where, lines.get((section, ""), lines.get(("", section), [])))
-            raise _unknown_section(place, section, isinstance(body, Mapping))
+            origin = _origin(where, lines.get((section, ""), lines.get(("", section), [])))
+            raise _unknown_section(origin, section, isinstance(body, Mapping))
         for key, value in body.items():
-            place = _place(where, lines.get((section, key), []))
+            origin = _origin(where, lines.get((section, key), []))
             if key not in _KEYS[section]:
-                raise _unknown_key(place, section, key)
-            given[section, key] = _Given(value, place)
+                raise _unknown_key(origin, section, key)
+            given[section, key] = _Given(value, origin)
     return given
 
 
@@ -202,12 +203,12 @@ def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
         if "__" not in name:
             continue
         section, _, key = name.removeprefix("NEUMANN_").lower().partition("__")
-        place = f"environment, {name}"
+        origin = f"environment, {name}"
         if section not in _KEYS:
-            raise _unknown_section(place, section, True)
+            raise _unknown_section(origin, section, True)
         if key not in _KEYS[section]:
-            raise _unknown_key(place, section, key)
-        given[section, key] = _Given(environ[name], place, is_text=True)
+            raise _unknown_key(origin, section, key)
+        given[section, key] = _Given(environ[name], origin, is_text=True)
     return given
 
 
@@ -217,7 +218,7 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
     tomllib does not report positions. This reads lines and skips multi-line strings. Error messages use it to
     name the line.
     """
-    found: dict[_Key, list[int]] = {}
+    numbers: dict[_Key, list[int]] = {}
     section, inside = "", ""
     for number, line in enumerate(text.splitlines(), 1):
         if not inside:
@@ -225,14 +226,14 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
             key = re.match(r"\s*([\w.-]+)\s*=", line)
             if header:
                 section = header[1]
-                found.setdefault((section, ""), []).append(number)
+                numbers.setdefault((section, ""), []).append(number)
             elif key:
                 path = f"{section}.{key[1]}".strip(".")
                 outer, _, inner = path.rpartition(".")
-                found.setdefault((outer, inner), []).append(number)
+                numbers.setdefault((outer, inner), []).append(number)
         for quotes in re.findall(r'"""|\'\'\'', line):
             inside = "" if inside == quotes else inside or quotes
-    yield from found.items()
+    yield from numbers.items()
 
 
 # --- from values to Config --------------------------------------------------------------------------
@@ -248,11 +249,11 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
         }
         sections[name] = section(**values)
     config = Config(**sections)
-    places = {key: value.place for key, value in given.items()}
-    check(config, places, needs_ports=needs_ports)
+    origins = {key: value.origin for key, value in given.items()}
+    check(config, origins, needs_ports=needs_ports)
     if config.backup.protect and config.wal.archive_command:
         raise refusal(
-            places["backup", "protect"],
+            origins["backup", "protect"],
             "backup",
             "protect",
             "archives the log automatically, and [wal] archive_command is set too",
@@ -261,33 +262,34 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
     command = config.wal.archive_command
     if config.backup.encryption_key_file and command and "--encryption-key-file" not in command:
         raise refusal(
-            places["backup", "encryption_key_file"],
+            origins["backup", "encryption_key_file"],
             "backup",
             "encryption_key_file",
             "is set, but [wal] archive_command would archive the log in clear text",
-            "use protect instead, or neumann-admin wal-push --encryption-key-file FILE %p REPOSITORY/wal",
+            "use protect instead, or "
+            + admin_command("wal-push", "--encryption-key-file", "FILE", "%p", "REPOSITORY/wal"),
         )
     return config
 
 
 def _convert(section: str, spec: Field[Any], given: _Given) -> object:
     """The value in the key's own type, checked against its bounds."""
-    facts = spec.metadata
+    metadata = spec.metadata
     default = spec.default if spec.default is not MISSING else {}
-    special = "size" if facts["size"] else "duration" if facts["duration"] else ""
+    special = "size" if metadata["size"] else "duration" if metadata["duration"] else ""
     convert = _CONVERTERS[special or type(default).__name__]
     try:
         value = convert(given.value, given.is_text)
         if isinstance(value, int | float) and not isinstance(value, bool):
-            if value < facts["least"]:
-                raise ValueError(f"{facts['least']} or more")
-            if facts["most"] is not None and value > facts["most"]:
-                raise ValueError(f"{facts['most']} or less")
-        if facts["choices"] and value not in facts["choices"]:
-            raise ValueError("one of " + ", ".join(facts["choices"]))
+            if value < metadata["least"]:
+                raise ValueError(f"{metadata['least']} or more")
+            if metadata["most"] is not None and value > metadata["most"]:
+                raise ValueError(f"{metadata['most']} or less")
+        if metadata["choices"] and value not in metadata["choices"]:
+            raise ValueError("one of " + ", ".join(metadata["choices"]))
     except ValueError as error:
-        message = f"must be {error}, not {hide(True) if facts['secret'] else repr(given.value)}"
-        raise refusal(given.place, section, spec.name, message, "") from error
+        message = f"must be {error}, not {hide(True) if metadata['secret'] else repr(given.value)}"
+        raise refusal(given.origin, section, spec.name, message, "") from error
     return value
 
 
@@ -298,10 +300,10 @@ def _to_str(value: object, is_text: bool) -> str:
 
 
 def _to_bool(value: object, is_text: bool) -> bool:
-    found = {"true": True, "false": False}.get(str(value)) if is_text else value
-    if not isinstance(found, bool):
+    flag = {"true": True, "false": False}.get(str(value)) if is_text else value
+    if not isinstance(flag, bool):
         raise ValueError("true or false")
-    return found
+    return flag
 
 
 def _to_int(value: object, is_text: bool) -> int:
@@ -349,7 +351,7 @@ _CONVERTERS: dict[str, Callable[[object, bool], Any]] = {
 }
 
 
-def _place(where: str, numbers: list[int]) -> str:
+def _origin(where: str, numbers: list[int]) -> str:
     return f"{where}, line {numbers[0]}" if numbers else where
 
 
@@ -358,21 +360,21 @@ def _nearest(word: str, known: list[str]) -> str:
     return close[0]
 
 
-def _unknown_section(place: str, section: str, is_section: bool) -> ConfigError:
+def _unknown_section(origin: str, section: str, is_section: bool) -> ConfigError:
     if is_section:
         return refusal(
-            place, section, "", "is not a section", f"did you mean [{_nearest(section, list(_KEYS))}]?"
+            origin, section, "", "is not a section", f"did you mean [{_nearest(section, list(_KEYS))}]?"
         )
     home = [name for name, keys in _KEYS.items() if section in keys]
     remedy = f"it belongs into [{home[0]}]" if home else "keys stand below a [section]"
-    return ConfigError(f"{place}: {section} stands outside of a section", remedy=remedy)
+    return ConfigError(f"{origin}: {section} stands outside of a section", remedy=remedy)
 
 
-def _unknown_key(place: str, section: str, key: str) -> ConfigError:
+def _unknown_key(origin: str, section: str, key: str) -> ConfigError:
     home = [name for name, keys in _KEYS.items() if key in keys]
     nearest = _nearest(key, list(_KEYS[section]))
     remedy = f"it belongs into [{home[0]}]" if home else f"did you mean {nearest}?"
-    return refusal(place, section, key, "is an unknown key", remedy)
+    return refusal(origin, section, key, "is an unknown key", remedy)
 
 
 def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, list[int]]) -> ConfigError:
@@ -382,9 +384,11 @@ def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, lis
             remedy = "keep one" if key else "join them into one"
             return refusal(f"{where}, lines {listed}", section, key, f"is given {len(numbers)} times", remedy)
     remedy = ""
-    if place := _PLACE.search(str(error)):
-        number, column = int(place[1]) - 1, int(place[2]) - 1
-        found = text.replace("\r\n", "\n").split("\n")[number][column : column + 1]
-        if not found.isascii():  # a word processor's quote, or a space of a web page that looks like others
-            remedy = f"there is a {unicodedata.name(found, repr(found)).lower()}: use a plain one"
+    if position := _POSITION.search(str(error)):
+        number, column = int(position[1]) - 1, int(position[2]) - 1
+        character = text.replace("\r\n", "\n").split("\n")[number][column : column + 1]
+        if (
+            not character.isascii()
+        ):  # a word processor's quote, or a space of a web page that looks like others
+            remedy = f"there is a {unicodedata.name(character, repr(character)).lower()}: use a plain one"
     return ConfigError(f"{where}: not TOML: {error}", remedy=remedy)
