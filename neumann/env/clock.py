@@ -12,7 +12,7 @@ _ELAPSED = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None
 
 
 class RealClock:
-    """See interfaces.Clock. These are the system's functions themselves, because each put asks ten times."""
+    """The system's functions without a wrapper, because each put reads the clock ten times."""
 
     wall_ns = staticmethod(time.time_ns)
     monotonic_ns = staticmethod(time.monotonic_ns)
@@ -22,7 +22,7 @@ class RealClock:
 
 
 class RealEntropy:
-    """See interfaces.Entropy. Ids come from the operating system's source, jitter from a cheap one."""
+    """Ids come from the operating system's source, jitter from a cheap one."""
 
     def __init__(self) -> None:
         self._random = random.Random(secrets.randbits(64))

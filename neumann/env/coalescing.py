@@ -10,7 +10,7 @@ import asyncio
 from time import monotonic
 
 _BEHIND_S = 0.0002
-"""Less than a round trip. So a client that waits for each answer finds each message sent at once."""
+"""Less than a round trip. So a client that waits for each response has each message sent immediately."""
 
 
 class CoalescingWriter:

@@ -122,7 +122,7 @@ class RealFile:
 
 
 class RealDisk:
-    """See interfaces.Disk."""
+    """The operating system's file system."""
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         flags = os.O_CLOEXEC | (_WRITE if write else os.O_RDONLY)
@@ -146,13 +146,13 @@ class RealDisk:
         return exists(path)
 
     def stat(self, path: str) -> FileStat:
-        found = os.stat(path)
+        info = os.stat(path)
         return FileStat(
-            found.st_size,
-            found.st_nlink,
-            found.st_mtime_ns,
-            _kind(found.st_mode),
-            found.st_ino,
+            info.st_size,
+            info.st_nlink,
+            info.st_mtime_ns,
+            _kind(info.st_mode),
+            info.st_ino,
         )
 
     def list(self, path: str) -> list[str]:
@@ -200,8 +200,8 @@ class RealDisk:
             os.close(fd)
 
     def free_bytes(self, path: str) -> int:
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+        info = os.statvfs(path)
+        return info.f_bavail * info.f_frsize
 
     def lock(self, path: str) -> Lock:
         return DirectoryLock(path)
@@ -219,13 +219,13 @@ def inherit_owner(path: str) -> None:
     parent, name = os.path.split(path)
     fd = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:  # relative to the descriptor and without following links, in case the owner swaps a path component
-        wanted, found = os.fstat(fd), os.stat(name, dir_fd=fd, follow_symlinks=False)
-        if (found.st_uid, found.st_gid) != (wanted.st_uid, wanted.st_gid) and found.st_uid == 0:
+        wanted, info = os.fstat(fd), os.stat(name, dir_fd=fd, follow_symlinks=False)
+        if (info.st_uid, info.st_gid) != (wanted.st_uid, wanted.st_gid) and info.st_uid == 0:
             os.chown(name, wanted.st_uid, wanted.st_gid, dir_fd=fd, follow_symlinks=False)
-        if stat.S_ISDIR(found.st_mode) and wanted.st_mode & stat.S_IWGRP:  # the service may be in the group
+        if stat.S_ISDIR(info.st_mode) and wanted.st_mode & stat.S_IWGRP:  # the service may be in the group
             child = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd)
             try:
-                os.fchmod(child, stat.S_IMODE(found.st_mode) | stat.S_IRWXG)
+                os.fchmod(child, stat.S_IMODE(info.st_mode) | stat.S_IRWXG)
             finally:
                 os.close(child)
     finally:

@@ -15,7 +15,7 @@ from neumann.format.segment import SEGMENT_MAGIC
 
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """The numbers of an OSError that mean: there is no disk space for what was to be written."""
-_NO_ROOM = FULL - {errno.EFBIG}
+_NO_SPACE = FULL - {errno.EFBIG}
 _AGAIN_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
 """No manifest, history, vote or note comes near it."""
@@ -25,7 +25,7 @@ _SEGMENT_BYTES = 128 * 1024 * 1024
 
 def is_full(error: BaseException | None) -> bool:
     """Whether the disk or the quota is full, and a later try may help. Not for a file that is too big."""
-    return isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_ROOM)
+    return isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_SPACE)
 
 
 def no_file(path: str, kind: str) -> Corrupt:
@@ -60,7 +60,7 @@ def read_file(disk: Openable, path: str) -> bytes:
 
 
 def size_of(disk: Openable, path: str) -> int:
-    """The size of a file. Another host or a store is not asked if it has just listed the directory."""
+    """The size of a file. A remote backend needs no request if it has just listed the directory."""
     file = disk.open(path)
     try:
         return file.size()

@@ -74,10 +74,10 @@ class Helpers:
     def _collect_oldest(self) -> None:
         process = self._busy.popleft()
         with self._channels[process].makefile("rb") as source:
-            answer = worker.read_message(source)
-        if answer is None:
+            response = worker.read_message(source)
+        if response is None:
             raise StorageFailed(f"a helper process died with status {process.wait()}", remedy=_REMEDY)
-        self._results.append(worker.decode_result(answer))
+        self._results.append(worker.decode_result(response))
 
     def _start(self) -> Popen[bytes]:
         process, channel = start_helper(_DIE_WITH_PARENT + worker.PROGRAM)

@@ -1,4 +1,4 @@
-"""The interfaces of env/: all that a node may ask of the outside. There are a real and a simulated set.
+"""The interfaces of env/: all the I/O that a node may do. There are a real and a simulated set.
 
 Rules: disk calls are synchronous and raise OSError; code that must not block runs them in an `IoThread`. That
 runs its functions in order, one at a time, off the event loop, and calls back on the loop. The
@@ -260,11 +260,11 @@ class PeerHandler(Protocol):
     """What the network calls on a node. `name` is in the certificate of the other end; "" without TLS."""
 
     def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
-        """A peer's request; `reply` answers on the same connection."""
+        """A peer's request; `reply` responds on the same connection."""
         ...
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
-        """An answer, on the connection that this node opened to `address`."""
+        """A response, on the connection that this node opened to `address`."""
         ...
 
 
@@ -276,11 +276,11 @@ class Net(Protocol):
         ...
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """Ask, and wait for the answer; Unavailable or OutcomeUnknown if none comes in time."""
+        """Send a request and await its response; Unavailable or OutcomeUnknown if none comes in time."""
         ...
 
     def bind(self, handler: PeerHandler) -> None:
-        """Set the handler for answers."""
+        """Set the handler for responses."""
         ...
 
     async def close(self) -> None:

@@ -22,7 +22,7 @@ loop, and a stall moves the work back to the thread."""
 
 
 class RealIoThread:
-    """See interfaces.IoThread. Create it on the event loop that is to get the callbacks."""
+    """Create it on the event loop that is to get the callbacks."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 class RealJobs:
-    """See interfaces.Jobs."""
+    """Runs each job function in a helper process of its own."""
 
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}
@@ -41,10 +41,10 @@ class RealJobs:
         helper = self._helpers.setdefault(function, _Helper(is_idle))
         request = encode_job(function, params)
         async with helper.turn:
-            answer = await helper.ask(request, function)
+            response = await helper.call(request, function)
             if is_idle:
                 await helper.stop()
-        return decode_result(answer)
+        return decode_result(response)
 
     async def close(self) -> None:
         for helper in self._helpers.values():
@@ -63,7 +63,7 @@ class _Helper:
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
 
-    async def ask(self, request: bytes, function: str) -> bytes:
+    async def call(self, request: bytes, function: str) -> bytes:
         if self._channel is None or self._process is None or self._process.poll() is not None:
             await self._restart()
         channel, self._channel = self._channel, None  # so that `stop` does not close it under this job
@@ -71,7 +71,7 @@ class _Helper:
         try:
             await asyncio.get_running_loop().sock_sendall(channel, request)
             head = await _receive(channel, LENGTH_BYTES)
-            answer = await _receive(channel, int.from_bytes(head, "little"))
+            response = await _receive(channel, int.from_bytes(head, "little"))
         except BaseException as error:
             channel.close()
             await self.stop()
@@ -79,7 +79,7 @@ class _Helper:
                 raise StorageFailed(f"the helper process died in {function}") from error
             raise
         self._channel = channel
-        return answer
+        return response
 
     async def stop(self) -> None:
         if self._channel is not None:

@@ -22,7 +22,7 @@ _held: set[DirectoryLock] = set()
 
 
 class DirectoryLock:
-    """See interfaces.Lock."""
+    """A directory's lock, held with flock."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -118,8 +118,8 @@ def _holder_of(path: str) -> int:
             held = [line.split() for line in file]
     except OSError:
         return 0
-    for _, kind, _, _, pid, place, *_ in (words for words in held if "->" not in words):
-        if kind == "FLOCK" and int(place.rpartition(":")[2]) == inode and _has_open(int(pid), path):
+    for _, kind, _, _, pid, file_id, *_ in (words for words in held if "->" not in words):
+        if kind == "FLOCK" and int(file_id.rpartition(":")[2]) == inode and _has_open(int(pid), path):
             return int(pid)
     return 0
 

@@ -118,20 +118,20 @@ class _Link(asyncio.Protocol):
         self._reaction = ""
         try:
             with contextlib.suppress(OSError):  # from the lookup
-                found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-                for place in dict.fromkeys(str(target[0]) for *_, target in found):
+                resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                for ip in dict.fromkeys(str(target[0]) for *_, target in resolved):
                     for context in self._tls.now.dials:
-                        if await self._reaches(place, port, context, host):
+                        if await self._reaches(ip, port, context, host):
                             return
             await asyncio.sleep(_REDIAL_S)
         finally:
             self._dialling = None
 
-    async def _reaches(self, place: str, port: int, context: ssl.SSLContext | None, host: str) -> bool:
+    async def _reaches(self, ip: str, port: int, context: ssl.SSLContext | None, host: str) -> bool:
         loop, name = asyncio.get_running_loop(), host if context is not None else None
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                await loop.create_connection(lambda: self, place, port, ssl=context, server_hostname=name)
+                await loop.create_connection(lambda: self, ip, port, ssl=context, server_hostname=name)
         except (OSError, TimeoutError) as error:
             if isinstance(error, ssl.SSLError | ssl.CertificateError):
                 self._tls.handshake_failed(self.address, error)
@@ -195,7 +195,7 @@ class _Link(asyncio.Protocol):
 
 
 class RealNet:
-    """See interfaces.Net. `token` authenticates a program that is not a node."""
+    """TCP connections to peers. `token` authenticates a program that is not a node."""
 
     def __init__(self, tls: Tls | None = None, token: str = "") -> None:
         self._tls = tls or Tls()
