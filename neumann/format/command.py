@@ -180,10 +180,10 @@ def expiry_key(table: str, key: str) -> str:
 def read_expiry_record(packed: bytes | None) -> Expiring | None:
     """The content of such a record. None for anything else: every program can write to that table."""
     try:
-        found = unpack_value(packed or b"")
+        value = unpack_value(packed or b"")
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError):
         return None
-    match found:
+    match value:
         case {
             "table": str() as table,
             "key": str() as key,
@@ -276,7 +276,7 @@ def decode(data: bytes) -> Command:
 
 
 def check(data: bytes, own: Limits) -> Command:
-    """Decode and fully check one command; BadInput or TooLarge says what is wrong with it."""
+    """Decode and fully check one command; BadInput or TooLarge if it is invalid."""
     command = decode(data)
     op, table, key, condition, session, serial, value = command
     if (

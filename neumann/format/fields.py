@@ -37,8 +37,8 @@ def check_rows(rows: tuple[Any, ...], types: tuple[type, ...]) -> None:
     """Raise ValueError unless `checked` accepts each of `rows`. Goes column by column, for very many rows."""
     if not (set(map(type, rows)) <= {tuple} and set(map(len, rows)) <= {len(types)}):
         raise ValueError("rows of other types, or of another width")
-    for place, wanted in enumerate(types):
-        column = [row[place] for row in rows]
+    for position, wanted in enumerate(types):
+        column = [row[position] for row in rows]
         if not set(map(type, column)) <= {wanted}:
             raise ValueError("fields of other types")
         if wanted is int and min(column, default=0) < 0:

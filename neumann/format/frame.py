@@ -19,7 +19,7 @@ once; every node and the archive then get an exact copy of its bytes. All intege
                                commands, each the client's bytes untouched; else one special entry
 
 The header's CRC covers the body's CRC and the parent's chain value, so this one number identifies the whole
-log up to this frame. If only the body is corrupt, the header still says which entries it held. Between them
+log up to this frame. If only the body is corrupt, the header still shows which entries it held. Between them
 the two CRCs cover every byte.
 """
 
@@ -95,7 +95,7 @@ class FrameHeader(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """A whole frame. `data` is header and body: exactly the bytes that are stored and sent."""
+    """A complete frame. `data` is header and body: exactly the bytes that are stored and sent."""
 
     header: FrameHeader
     data: bytes
@@ -156,7 +156,7 @@ def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
 
 
 def decode(buffer: bytes, offset: int = 0) -> Frame:
-    """Read and check the whole frame at `offset`. CorruptFrame if any bit of it is wrong."""
+    """Read and check the complete frame at `offset`. CorruptFrame if any bit of it is wrong."""
     header = decode_header(buffer, offset)
     frame_bytes = header.frame_bytes
     data = bytes(buffer[offset : offset + frame_bytes])

@@ -2,7 +2,7 @@
 
 A history is a chain of records, from the cluster's first timeline to the newest. The CRC of the newest record
 is the chain value at that timeline's base: the `parent` of its first frame. The file `<timeline>.history` in
-the archive holds the whole chain, and so does each manifest.
+the archive holds the complete chain, and so does each manifest.
 """
 
 from __future__ import annotations

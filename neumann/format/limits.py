@@ -14,7 +14,7 @@ COMMAND_BYTES_MAX = 8 * 1024 * 1024
 """For one entry. The configured limits on keys, values and rows apply first."""
 
 FRAME_BODY_BYTES_MAX = 16 * 1024 * 1024
-"""For one frame. There is always room for more than one command of the largest size."""
+"""For one frame. More than one command of the largest size always fits."""
 
 FRAME_ENTRIES_MAX = 65_536
 
@@ -33,7 +33,7 @@ NODE_ID_BYTES_MAX = 64
 RESTORE_POINT_BYTES_MAX = 128
 
 PAUSE_MAX_S = 24 * 3600.0
-"""The longest pause of writes. For a longer one, ask again."""
+"""The longest pause of writes. For a longer one, repeat the request."""
 
 SESSIONS_MAX = 1024
 """How many client sessions the state remembers. One more evicts the least recently used."""

@@ -121,11 +121,11 @@ def decode(data: bytes, where: str) -> Manifest:
     """Read and check a manifest; Corrupt or FormatTooNew names `where`."""
     payload = record.decode(MAGIC, data, where)
     try:
-        found = _build(payload)
+        manifest = _build(payload)
     except ValueError as error:
         raise Corrupt(f"{where}: not a manifest: {error}") from error
-    check_level(found.feature_level, where)
-    return found
+    check_level(manifest.feature_level, where)
+    return manifest
 
 
 def _build(payload: tuple[Any, ...]) -> Manifest:

@@ -5,8 +5,8 @@ A peer message is a MessagePack array
     [cluster_id, counter, random, from_node, from_storage, kind, fields, status, frames]
 
 `frames` is a bin of whole frames; only Append has any. `status` (Status) is what a follower reports about
-itself in its answers; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow) travel
-on a connection that the sender opened. The answers (VoteReply, AppendReply) come back on that same
+itself in its replies; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow) travel
+on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on that same
 connection, and an answer from anywhere else is not believed.
 """
 
@@ -85,7 +85,7 @@ class AppendReply(NamedTuple):
 class SnapshotOffer(NamedTuple):
     """The follower is behind the start of the leader's log and must fetch this published snapshot.
 
-    The answer is an AppendReply: with ok=False while the follower fetches, with ok=True once it is installed.
+    The reply is an AppendReply: with ok=False while the follower fetches, with ok=True once it is installed.
     """
 
     term: int
@@ -96,7 +96,7 @@ class SnapshotOffer(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """Leadership transfer: the receiver starts an election at once (thesis 3.10)."""
+    """Leadership transfer: the receiver starts an election immediately (thesis 3.10)."""
 
     term: int
 
@@ -112,7 +112,7 @@ _ENVELOPE_TYPES = (bytes, int, int, str, bytes, int, bytes)
 
 
 class Status(NamedTuple):
-    """What a member reports about itself in its answers.
+    """What a member reports about itself in its replies.
 
     `busy`: a snapshot or a merge is running in the background.
     """
@@ -158,7 +158,7 @@ def decode(data: bytes) -> Envelope:
         checked((cluster_id, counter, random, node_id, storage_id, number, frames), _ENVELOPE_TYPES)
         kind = _KINDS[number]
         checked(fields, _FIELD_TYPES[number])
-        told = None if status is None else build(Status, status)
+        reported = None if status is None else build(Status, status)
     except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise BadInput(f"not a peer message: {error}") from error
     if kind is Append:
@@ -166,7 +166,7 @@ def decode(data: bytes) -> Envelope:
     elif frames:
         raise BadInput("not a peer message: only an append carries frames")
     timeline = make(Timeline, (counter, random))
-    return make(Envelope, (cluster_id, timeline, node_id, storage_id, make(kind, fields), told))
+    return make(Envelope, (cluster_id, timeline, node_id, storage_id, make(kind, fields), reported))
 
 
 def _frames_of(fields: tuple[Any, ...], data: bytes) -> tuple[Frame, ...]:

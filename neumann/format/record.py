@@ -53,13 +53,13 @@ def _decode(magic: bytes, data: bytes, where: str) -> tuple[tuple[Any, ...], int
     """(payload, end) of the record at the start of `data`."""
     if len(data) < _HEAD.size:
         raise Corrupt(f"{where}: {len(data)} bytes are too few for its header")
-    found, crc, length = _HEAD.unpack_from(data)
+    actual, crc, length = _HEAD.unpack_from(data)
     end = _HEAD.size + length
-    if found[:_NAME_BYTES] != magic[:_NAME_BYTES]:
-        raise Corrupt(f"{where}: starts with {found!r} and not with {magic!r}")
-    if len(data) < end or crc != crc32c(found + data[_CRC_END:end]):
+    if actual[:_NAME_BYTES] != magic[:_NAME_BYTES]:
+        raise Corrupt(f"{where}: starts with {actual!r} and not with {magic!r}")
+    if len(data) < end or crc != crc32c(actual + data[_CRC_END:end]):
         raise Corrupt(f"{where}: fails its checksum")
-    check_version(found, magic, where)
+    check_version(actual, magic, where)
     try:
         payload = msgpack.unpackb(data[_HEAD.size : end], use_list=False, raw=False, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -69,16 +69,16 @@ def _decode(magic: bytes, data: bytes, where: str) -> tuple[tuple[Any, ...], int
     return payload, end
 
 
-def check_version(found: bytes, magic: bytes, where: str) -> None:
+def check_version(actual: bytes, magic: bytes, where: str) -> None:
     """Raise unless `found`, from under a good checksum, is `magic`: 6 bytes of name, 2 digits of version."""
-    if found == magic:
+    if actual == magic:
         return
-    if found[_NAME_BYTES:] > magic[_NAME_BYTES:]:
+    if actual[_NAME_BYTES:] > magic[_NAME_BYTES:]:
         raise FormatTooNew(
             f"{where} was written by a later release",
             remedy="use that release, or a newer one, with this directory",
         )
-    raise Corrupt(f"{where}: version {found!r} was never in use")
+    raise Corrupt(f"{where}: version {actual!r} was never in use")
 
 
 def encode_slot(magic: bytes, payload: tuple[object, ...]) -> bytes:

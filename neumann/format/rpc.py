@@ -64,12 +64,12 @@ packing, and a shared one keeps the memory of its largest message."""
 
 
 def response_with(call_id: int, packed_result: bytes) -> bytes:
-    """The answer whose result is packed already."""
+    """The response whose result is packed already."""
     return pack_small((ANSWER, call_id, None, None))[:-1] + packed_result
 
 
 class RunPacker:
-    """Packs many messages in one call, for one thread. Making a packer costs more than packing an answer, so
+    """Packs many messages in one call, for one thread. Making a packer costs more than packing a reply, so
     this keeps one, until a large run has blown up its memory."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ _CLASSES = all_error_classes()
 
 
 def error_from_wire(plain: Any) -> NeumannError:
-    """The exception in an answer of a peer or server; an unknown code becomes a NeumannError."""
+    """The exception in a response of a peer or server; an unknown code becomes a NeumannError."""
     match plain:
         case (str() as code, str() as text, dict() as detail):
             known = {key: value for key, value in detail.items() if type(key) is str}

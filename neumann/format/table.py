@@ -26,7 +26,7 @@ good as this is half as large, but is set bit by bit; fingerprints make a merge 
 The name of a table is its digest: BLAKE2b-256 over the uncompressed contents of its blocks, in order. So
 another release of LZ4, which may compress differently, changes no digest; and the filters follow from the
 rows. All of this is feature level 1. `block_bytes` is set for each cluster and is part of its manifests. A
-table has no cluster id: its content names it, and the manifest that lists it says whose it is.
+table has no cluster id: its content names it, and the manifest that lists it names its cluster.
 """
 
 from __future__ import annotations
@@ -77,9 +77,9 @@ class Columns(NamedTuple):
     revisions: Sequence[int]
     times: Sequence[int]
 
-    def version(self, place: int) -> Version:
+    def version(self, position: int) -> Version:
         """The version of the row at that position."""
-        return self.values[place], self.revisions[place], self.times[place]
+        return self.values[position], self.revisions[position], self.times[position]
 
     def count_tombstones(self) -> int:
         """How many rows are deleted. `all` is the quick way to see that none is."""
@@ -128,7 +128,7 @@ class Index(NamedTuple):
 
 
 class Footer(NamedTuple):
-    """What the end of a table says about the rest."""
+    """The end of a table file, which describes the rest."""
 
     index_bytes: int
     index_crc: int
@@ -186,11 +186,11 @@ def decode_rows(content: bytes, where: str) -> Columns:
     return columns
 
 
-def find_version(content: bytes, place: int, address: str) -> Version | None:
-    """HOT PATH. The version of the row with this address, if it is at `place` in the content of a block.
+def find_version(content: bytes, position: int, address: str) -> Version | None:
+    """HOT PATH. The version of the row with this address, if it is at `position` in the content of a block.
 
-    It makes no objects of the other rows. None proves nothing: then ask `decode_rows`, which also says what
-    is wrong with a block. A test compares the two.
+    It creates no objects for the other rows. None is inconclusive: then call `decode_rows`, which also
+    reports a corrupt block. A test compares the two.
     """
     unpacker = msgpack.Unpacker(read_size=len(content), use_list=False, raw=False)
     unpacker.feed(content)
@@ -203,24 +203,24 @@ def find_version(content: bytes, place: int, address: str) -> Version | None:
         unpacker.skip()
         times = unpacker.tell()
         length = content[1 : 1 + _LENGTH_BYTES.get(content[1], 1)]
-        if _element(content, 1, values, length, place) != address:
+        if _element(content, 1, values, length, position) != address:
             return None
         return (
-            _element(content, values, revisions, length, place),
-            _element(content, revisions, times, length, place),
-            _element(content, times, len(content), length, place),
+            _element(content, values, revisions, length, position),
+            _element(content, revisions, times, length, position),
+            _element(content, times, len(content), length, position),
         )
     except (ValueError, msgpack.UnpackException):
         return None
 
 
-def _element(content: bytes, start: int, end: int, length: bytes, place: int) -> Any:
+def _element(content: bytes, start: int, end: int, length: bytes, position: int) -> Any:
     """One element of the packed array at start to end-1, which begins with this `length`. MessagePack skips
     an array in one step, so the elements before it are made an array of their own."""
     if not content.startswith(length, start):
         raise ValueError("a column of another length")
     unpacker = msgpack.Unpacker(read_size=end - start + 5, use_list=False, raw=False)
-    unpacker.feed(b"\xdd" + place.to_bytes(4, "big"))
+    unpacker.feed(b"\xdd" + position.to_bytes(4, "big"))
     unpacker.feed(memoryview(content)[start + len(length) : end])
     unpacker.skip()
     return unpacker.unpack()
@@ -268,9 +268,9 @@ def encode_end(index: Index, rows: int, tombstones: int, raw_bytes: int, digest:
     return packed + _FOOTER.pack(*fields, crc32c(covered), MAGIC)
 
 
-def check_magic(found: bytes, where: str) -> None:
+def check_magic(magic: bytes, where: str) -> None:
     """Raise Corrupt unless `found`, the first bytes of a table with a good footer, is the magic."""
-    if found != MAGIC:
+    if magic != MAGIC:
         raise Corrupt(f"{where}: invalid table file header")
 
 
