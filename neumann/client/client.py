@@ -311,6 +311,5 @@ class Client(Store):
 
 
 def _bytes_in(value: Any) -> int:
-    """The size of the values in a command."""
     packed = [op[4] for op in value] if isinstance(value, list | tuple) else [value]
     return sum(len(one) for one in packed if one is not None)

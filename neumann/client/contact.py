@@ -78,7 +78,6 @@ class Contact:
         return deadline
 
     def close(self) -> None:
-        """Close all connections."""
         if self._search is not None:
             self._search.cancel()
         for link in (self._link, *self._retired):

@@ -356,7 +356,6 @@ def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | 
 
 
 def batch_of(operations: Iterable[Operation | object]) -> command.Command:
-    """The command of a batch."""
     plain: list[command.Operation] = []
     records: dict[int, command.Operation] = {}
     for at, op in enumerate(operations):

@@ -387,8 +387,6 @@ def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, lis
     if position := _POSITION.search(str(error)):
         number, column = int(position[1]) - 1, int(position[2]) - 1
         character = text.replace("\r\n", "\n").split("\n")[number][column : column + 1]
-        if (
-            not character.isascii()
-        ):  # a word processor's quote, or a space of a web page that looks like others
+        if not character.isascii():  # a word processor's quote, or a web page's lookalike space
             remedy = f"there is a {unicodedata.name(character, repr(character)).lower()}: use a plain one"
     return ConfigError(f"{where}: not TOML: {error}", remedy=remedy)

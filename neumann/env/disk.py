@@ -122,8 +122,6 @@ class RealFile:
 
 
 class RealDisk:
-    """The operating system's file system."""
-
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         flags = os.O_CLOEXEC | (_WRITE if write else os.O_RDONLY)
         if create:

@@ -22,8 +22,6 @@ _held: set[DirectoryLock] = set()
 
 
 class DirectoryLock:
-    """A directory's lock, held with flock."""
-
     def __init__(self, path: str) -> None:
         self._path = path
         self._fds = [os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)]

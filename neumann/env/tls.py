@@ -220,5 +220,4 @@ def _common_name(certificate: Mapping[str, Any]) -> str:
 
 
 def is_encrypted(transport: asyncio.BaseTransport) -> bool:
-    """Whether the connection uses TLS."""
     return transport.get_extra_info("ssl_object") is not None

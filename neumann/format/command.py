@@ -195,17 +195,14 @@ def read_expiry_record(packed: bytes | None) -> Expiring | None:
 
 
 def encode_put(table: str, key: str, value: bytes, condition: tuple[object, ...] | None = None) -> bytes:
-    """The bytes of `put`."""
     return encode(put(table, key, value, condition))
 
 
 def encode_delete(table: str, key: str, condition: tuple[object, ...] | None = None) -> bytes:
-    """The bytes of `delete`."""
     return encode(delete(table, key, condition))
 
 
 def encode_batch(ops: list[Operation]) -> bytes:
-    """The bytes of `batch`."""
     return encode(batch(ops))
 
 

@@ -137,7 +137,6 @@ def _record(row: object) -> HistoryRecord:
 
 
 def encode(history: History) -> bytes:
-    """The history file's bytes."""
     return record.encode(_MAGIC, to_plain(history))
 
 

@@ -34,7 +34,6 @@ class Journal(NamedTuple):
 
 
 def encode(journal: Journal) -> bytes:
-    """The journal file's bytes."""
     return record.encode(_MAGIC, journal)
 
 

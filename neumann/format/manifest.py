@@ -113,7 +113,6 @@ def layout_digest(manifest: Manifest) -> bytes:
 
 
 def encode(manifest: Manifest) -> bytes:
-    """The manifest file's bytes."""
     return record.encode(MAGIC, _body(manifest))
 
 

@@ -76,7 +76,6 @@ class Diverged(NamedTuple):
 
 
 def encode_diverged(diverged: Diverged) -> bytes:
-    """The bytes of the file `diverged`."""
     return record.encode(_DIVERGED_MAGIC, list(diverged))
 
 
@@ -89,7 +88,6 @@ def decode_diverged(data: bytes, where: str) -> Diverged:
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """The identity file's bytes."""
     cluster_id, timeline, node_id, storage_id = identity
     return record.encode(_IDENTITY_MAGIC, [cluster_id, list(timeline), node_id, storage_id])
 
@@ -105,7 +103,6 @@ def decode_identity(data: bytes, where: str) -> Identity:
 
 
 def encode_vote_slot(sequence: int, vote: Vote) -> bytes:
-    """One slot of the vote file."""
     return record.encode_slot(_VOTE_MAGIC, (sequence, *vote))
 
 
@@ -120,7 +117,6 @@ def decode_vote_slot(data: bytes, slot: int, where: str) -> tuple[int, Vote]:
 
 
 def encode_mark_slot(sequence: int, mark: SyncMark) -> bytes:
-    """One slot of the sync mark file."""
     return record.encode_slot(_MARK_MAGIC, (sequence, *mark))
 
 

@@ -33,7 +33,6 @@ SLOT_COUNT = 2
 
 
 def encode(magic: bytes, payload: object) -> bytes:
-    """The record's bytes."""
     assert len(magic) == _MAGIC_BYTES
     packed: bytes = msgpack.packb(payload, use_bin_type=True)
     rest = struct.pack("<I", len(packed)) + packed

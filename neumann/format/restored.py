@@ -35,7 +35,6 @@ class Restored(NamedTuple):
 
 
 def encode(restored: Restored) -> bytes:
-    """The file's bytes."""
     return record.encode(_MAGIC, [*restored[:2], list(restored.timeline), *restored[3:]])
 
 

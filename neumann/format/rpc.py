@@ -53,7 +53,6 @@ class RequestDecoder:
 
 
 def pack(message: object) -> bytes:
-    """The bytes of one message."""
     packed: bytes = msgpack.packb(message, use_bin_type=True)
     return packed
 

@@ -152,7 +152,6 @@ def encode_content(rows: Columns) -> bytes:
 
 
 def encode_block(content: bytes) -> bytes:
-    """The block as it is stored."""
     stored = lz4.block.compress(content, store_size=False)
     covered = struct.pack("<II", len(content), len(stored)) + stored
     block: bytes = crc32c(covered).to_bytes(4, "little") + covered
@@ -246,7 +245,6 @@ def prints_of(addresses: Iterable[str]) -> bytes:
 
 
 def encode_filter(prints: bytes) -> bytes:
-    """A filter as it is stored."""
     return crc32c(prints).to_bytes(_CRC_BYTES, "little") + prints
 
 

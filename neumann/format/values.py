@@ -32,7 +32,6 @@ _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
 def to_json(packed: bytes) -> Any:
-    """The JSON form of a stored value."""
     return plain(unpack_value(packed))
 
 
