@@ -107,7 +107,7 @@ def test_every_bound_of_a_scan_counts(store: Store) -> None:
         assert [row.key for row in store.scan("bounds", **given, reverse=True)] == wanted[::-1], given
 
 
-def test_a_condition_that_fails_says_which_one(store: Store) -> None:
+def test_a_condition_that_fails_is_named(store: Store) -> None:
     revision = store.put("c", "a", 1)
     with pytest.raises(ConditionFailed, match="c/a, if_absent: "):
         store.put("c", "a", 2, if_absent=True)
@@ -158,9 +158,9 @@ async def test_updates_of_several_programs_lose_nothing(tmp_path: Path) -> None:
 def test_all_rows_are_deleted_in_batches(store: Store) -> None:
     store.batch([Put("emptied", f"{name}/{n:04}", n) for name in "ab" for n in range(1100)])
     store.put("emptied behind it", "k", 1)
-    told = list[int]()
-    assert store.delete_all("emptied", prefix="a/", progress=told.append) == 1100 == told[-1]
-    assert len(told) == 2 and told[0] < 1100
+    progress = list[int]()
+    assert store.delete_all("emptied", prefix="a/", progress=progress.append) == 1100 == progress[-1]
+    assert len(progress) == 2 and progress[0] < 1100
     assert next(store.scan("emptied")).key == "b/0000"
     assert store.delete_all("emptied") == 1100
     assert store.delete_all("emptied") == 0 and "emptied" not in store.tables()
@@ -263,8 +263,8 @@ import os, signal, sys, threading
 import neumann.sync
 from neumann.errors import NeumannError
 
-kind, place = sys.argv[1:]
-make = {"open": lambda: neumann.sync.open(place), "connect": lambda: neumann.sync.connect(place, timeout_s=3)}
+kind, where = sys.argv[1:]
+make = {"open": lambda: neumann.sync.open(where), "connect": lambda: neumann.sync.connect(where, timeout_s=3)}
 with make[kind]() as db:
     db.put("t", "parent", 1)
     if (child := os.fork()) == 0:
@@ -299,7 +299,7 @@ def test_a_client_works_in_a_forked_child(tmp_path: Path) -> None:
     assert (ran.stdout, ran.stderr) == ("written\n['child', 'parent']\n", "")
 
 
-def test_an_embedded_store_says_that_it_belongs_to_the_parent(tmp_path: Path) -> None:
+def test_an_embedded_store_reports_that_it_belongs_to_the_parent(tmp_path: Path) -> None:
     """Bug: each call in the child hung, and the child kept the directory's lock after the parent's end."""
     command = [sys.executable, "-c", IN_A_CHILD, "open", str(tmp_path / "data")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:

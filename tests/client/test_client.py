@@ -27,8 +27,8 @@ from neumann.format import command, rpc
 from neumann.format.limits import SESSION_SERIALS_MAX
 from neumann.machine.outcome import Outcome
 
-Answer = Callable[[str], Any]
-"""Gives the answer to a method: a result, a NeumannError, a future of either, or HANG_UP. For the write that
+Responder = Callable[[str], Any]
+"""The response to a method: a result, a NeumannError, a future of either, or HANG_UP. For the write that
 opens a session the name is "open"."""
 
 SESSION = (5, 0)
@@ -45,10 +45,10 @@ HELLO = {
 
 
 class Peer(asyncio.Protocol):
-    """A connection to the leader of a cluster of one; the test chooses its answers."""
+    """A connection to the leader of a cluster of one; the test chooses its responses."""
 
-    def __init__(self, answer: Answer, open_ones: set[Peer], sent: list[tuple[int, int]]) -> None:
-        self._answer = answer
+    def __init__(self, respond: Responder, open_ones: set[Peer], sent: list[tuple[int, int]]) -> None:
+        self._respond = respond
         self._sent = sent
         self._open_ones = open_ones
         self._unpacker = rpc.new_unpacker()
@@ -78,31 +78,33 @@ class Peer(asyncio.Protocol):
             self._tasks.add(asyncio.create_task(self._respond(call_id, method)))
 
     async def _respond(self, call_id: int, method: str) -> None:
-        said = HELLO if method == "hello" else self._answer(method)
-        if isinstance(said, asyncio.Future):
-            said = await said
-        if said is HANG_UP:
+        response = HELLO if method == "hello" else self._respond(method)
+        if isinstance(response, asyncio.Future):
+            response = await response
+        if response is HANG_UP:
             self.transport.abort()
             return
-        error, result = (rpc.error_to_wire(said), None) if isinstance(said, NeumannError) else (None, said)
+        error, result = (
+            (rpc.error_to_wire(response), None) if isinstance(response, NeumannError) else (None, response)
+        )
         self.transport.write(rpc.pack((rpc.ANSWER, call_id, error, result)))
 
 
-def writes(*answers: Any) -> Answer:
+def writes(*responses: Any) -> Responder:
     """Opens sessions, and gives these answers to writes, one after the other."""
-    left = iter(answers)
+    left = iter(responses)
     return lambda method: SESSION if method == "open" else next(left)
 
 
 @asynccontextmanager
 async def server(
-    answer: Answer, sent: list[tuple[int, int]] | None = None, port: int = 0
+    respond: Responder, sent: list[tuple[int, int]] | None = None, port: int = 0
 ) -> AsyncIterator[str]:
     """A server; gives its address. `sent` gets (session, serial) of each write."""
-    told = [] if sent is None else sent
+    recorded = [] if sent is None else sent
     peers: set[Peer] = set()
     listener = await asyncio.get_running_loop().create_server(
-        lambda: Peer(answer, peers, told), "127.0.0.1", port
+        lambda: Peer(respond, peers, recorded), "127.0.0.1", port
     )
     async with listener:
         try:
@@ -113,8 +115,8 @@ async def server(
 
 
 async def test_requests_that_did_nothing_are_repeated() -> None:
-    answers = writes(Unavailable("no leader"), Unavailable("no leader"), (7, 0))
-    async with server(answers) as address, neumann.connect(address) as db:
+    responses = writes(Unavailable("no leader"), Unavailable("no leader"), (7, 0))
+    async with server(responses) as address, neumann.connect(address) as db:
         assert await db.put("t", "k", 1) == 7
 
 
@@ -131,25 +133,25 @@ async def test_refusals_for_the_caller_are_not_repeated(error: NeumannError) -> 
 async def test_a_write_whose_outcome_is_unknown_is_sent_again_under_its_serial(lost: Any) -> None:
     """After an attempt without an answer a refusal says nothing about that attempt."""
     sent: list[tuple[int, int]] = []
-    answers = writes((6, 0), HANG_UP, lost, (7, 0), (8, 0))
-    async with server(answers, sent) as address, neumann.connect(address) as db:
+    responses = writes((6, 0), HANG_UP, lost, (7, 0), (8, 0))
+    async with server(responses, sent) as address, neumann.connect(address) as db:
         assert [await db.put("t", "k", 1) for _ in range(3)] == [6, 7, 8]
     assert sent == [(5, 1), (5, 2), (5, 2), (5, 2), (5, 3)]
 
 
 @pytest.mark.parametrize("lost", [HANG_UP, OutcomeUnknown("perhaps")])
-async def test_a_restore_point_whose_outcome_is_unknown_is_not_asked_for_again(lost: Any) -> None:
+async def test_a_restore_point_whose_outcome_is_unknown_is_not_requested_again(lost: Any) -> None:
     """It is in no session, so a second request would not be recognised."""
-    asked: list[str] = []
+    methods: list[str] = []
 
-    def answer(method: str) -> Any:
-        asked.append(method)
+    def respond(method: str) -> Any:
+        methods.append(method)
         return lost
 
-    async with server(answer) as address, neumann.connect(address) as db:
+    async with server(respond) as address, neumann.connect(address) as db:
         with pytest.raises(OutcomeUnknown):
             await db.restore_point("before")
-    assert asked == ["admin.restore_point"]
+    assert methods == ["admin.restore_point"]
 
 
 async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
@@ -162,8 +164,8 @@ async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
 
 
 async def test_an_outcome_of_an_earlier_try_counts() -> None:
-    answers = writes(HANG_UP, (7, Outcome.CONDITION_FAILED))
-    async with server(answers) as address, neumann.connect(address) as db:
+    responses = writes(HANG_UP, (7, Outcome.CONDITION_FAILED))
+    async with server(responses) as address, neumann.connect(address) as db:
         with pytest.raises(ConditionFailed):
             await db.put("t", "k", 1, if_absent=True)
 
@@ -173,17 +175,17 @@ async def test_a_session_that_expired_between_two_commands_is_replaced() -> None
     sent: list[tuple[int, int]] = []
     sessions = iter([(5, 0), (9, 0)])
     ends = iter([(6, 0), (8, Outcome.SESSION_EXPIRED), (10, 0)])
-    answers = lambda method: next(sessions if method == "open" else ends)  # noqa: E731
-    async with server(answers, sent) as address, neumann.connect(address) as db:
+    responses = lambda method: next(sessions if method == "open" else ends)  # noqa: E731
+    async with server(responses, sent) as address, neumann.connect(address) as db:
         assert [await db.put("t", "k", 1) for _ in range(2)] == [6, 10]
     assert sent == [(5, 1), (5, 2), (9, 1)]
 
 
-async def test_a_session_that_expired_between_two_tries_is_told() -> None:
+async def test_a_session_that_expired_between_two_tries_is_reported() -> None:
     """The cluster no longer knows whether the first attempt was done, so the client must not send it as a new
     one."""
-    answers = writes(HANG_UP, (8, Outcome.SESSION_EXPIRED), (11, 0))
-    async with server(answers) as address, neumann.connect(address) as db:
+    responses = writes(HANG_UP, (8, Outcome.SESSION_EXPIRED), (11, 0))
+    async with server(responses) as address, neumann.connect(address) as db:
         with pytest.raises(SessionExpired):
             await db.put("t", "k", 1)
         assert await db.put("t", "k", 1) == 11
@@ -194,13 +196,13 @@ async def test_writes_at_once_share_a_session_and_its_window() -> None:
     sent: list[tuple[int, int]] = []
     held: list[asyncio.Future[Any]] = []
 
-    def answer(method: str) -> Any:
+    def respond(method: str) -> Any:
         if method in ("open", "tables"):
             return SESSION if method == "open" else []
         held.append(asyncio.get_running_loop().create_future())
         return held[-1]
 
-    async with server(answer, sent) as address, neumann.connect(address) as db:
+    async with server(respond, sent) as address, neumann.connect(address) as db:
         writing = [asyncio.create_task(db.put("t", f"{n}", n)) for n in range(SESSION_SERIALS_MAX + 5)]
         while len(sent) < SESSION_SERIALS_MAX:
             await asyncio.sleep(0.005)
@@ -258,15 +260,15 @@ async def test_a_refused_call_does_not_disturb_the_others() -> None:
         assert await writing == 7
 
 
-async def test_no_answer_is_unknown_only_for_a_write_that_was_sent() -> None:
+async def test_no_response_is_unknown_only_for_a_write_that_was_sent() -> None:
     """Bug: a write ended as unknown when the time was over while the client was still looking for a
     leader."""
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     async with server(lambda _: never) as address, neumann.connect(address, timeout_s=0.1) as db:
         with pytest.raises(Unavailable):
             await db.put("t", "k", 1)  # no session was opened
-    answers = iter([SESSION, never, never])
-    async with server(lambda _: next(answers)) as address, neumann.connect(address, timeout_s=0.1) as db:
+    responses = iter([SESSION, never, never])
+    async with server(lambda _: next(responses)) as address, neumann.connect(address, timeout_s=0.1) as db:
         with pytest.raises(OutcomeUnknown):
             await db.put("t", "k", 1)
         with pytest.raises(Unavailable):
@@ -281,8 +283,8 @@ async def test_the_client_leaves_a_silent_server() -> None:
     """Bug: the client kept the connection to a leader whose machine had died. Every call on it timed out,
     long after another node led."""
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    answers = writes(never, (7, 0))
-    async with server(answers) as address, neumann.connect(address, timeout_s=0.2) as db:
+    responses = writes(never, (7, 0))
+    async with server(responses) as address, neumann.connect(address, timeout_s=0.2) as db:
         silent = await db._here().link()
         with pytest.raises(OutcomeUnknown):
             await db.put("t", "k", 1)
@@ -312,16 +314,16 @@ async def test_a_follower_passes_calls_on_if_the_leader_is_out_of_reach(
     with socket.create_server(("127.0.0.1", 0)) as closed:
         inner = f"127.0.0.1:{closed.getsockname()[1]}"
     monkeypatch.setitem(HELLO, "members", {"n1": "127.0.0.1:1", "n2": inner})
-    asked: list[str] = []
+    methods: list[str] = []
 
-    def answer(method: str) -> Any:
-        asked.append(method)
+    def respond(method: str) -> Any:
+        methods.append(method)
         return {"open": SESSION, "write": (7, 0)}.get(method, {"index": 8})
 
-    async with server(answer) as address, neumann.connect(address) as db:
+    async with server(respond) as address, neumann.connect(address) as db:
         assert await db.put("t", "k", 1) == 7
         assert await db.snapshot() == await db.restore_point("x") == {"index": 8}
-    assert asked == ["open", "write", "snapshot", "restore_point"]
+    assert methods == ["open", "write", "snapshot", "restore_point"]
 
 
 async def test_a_client_returns_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,8 +358,8 @@ async def test_waiting_in_the_client_is_not_the_servers_silence() -> None:
         await asyncio.sleep(0.1)
         return 7, 0
 
-    answers = lambda method: SESSION if method == "open" else asyncio.ensure_future(slow())  # noqa: E731
-    async with server(answers) as address, neumann.connect(address, timeout_s=0.4) as db:
+    responses = lambda method: SESSION if method == "open" else asyncio.ensure_future(slow())  # noqa: E731
+    async with server(responses) as address, neumann.connect(address, timeout_s=0.4) as db:
         count = 8 * SESSION_SERIALS_MAX
         assert await asyncio.gather(*(db.put("t", "k", n) for n in range(count))) == [7] * count
 

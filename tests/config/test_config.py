@@ -109,7 +109,7 @@ def test_environment_then_command_line_win() -> None:
     assert (found.wal.archive_timeout, found.wal.segment_bytes_max) == (1.5, 2 << 20)
 
 
-def test_protect_is_the_place_of_the_verbs_too() -> None:
+def test_protect_is_the_repository_of_the_commands_too() -> None:
     found = config.load(NODE + "[backup]\nprotect = '/backups'\nbackup_every = '12h'").backup
     assert (found.repo, found.backup_every) == ("/backups", 43_200)
     assert config.load(NODE + "[backup]\nprotect = '/backups'\nrepo = 'copy:'").backup.repo == "copy:"

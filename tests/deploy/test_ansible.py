@@ -50,7 +50,7 @@ def test_it_is_the_configuration_of_the_guide_without_tls_and_encryption() -> No
     }
 
 
-def test_with_a_token_it_may_be_asked_from_elsewhere() -> None:
+def test_with_a_token_it_may_be_reached_from_elsewhere() -> None:
     text = rendered("n2", neumann_admin_listen="0.0.0.0:9090", neumann_token_file="token")
     found = config.load(text, "config.toml", {}, {})
     assert found.security.token_file == "/etc/neumann/token"
@@ -69,8 +69,8 @@ def test_what_the_playbook_names_is_there() -> None:
             assert (ANSIBLE / name).exists()
     text = "".join(texts.values()) + (ANSIBLE / "templates/config.toml.j2").read_text()
     given = {*INVENTORY["vars"], *(name for own in INVENTORY["hosts"].values() for name in own)}
-    made = set(re.findall(r"(?m)^ +(neumann_\w+): ", text))
-    assert set(re.findall(r"\bneumann_\w+", text)) - made == given - {"ansible_host"}
+    defined = set(re.findall(r"(?m)^ +(neumann_\w+): ", text))
+    assert set(re.findall(r"\bneumann_\w+", text)) - defined == given - {"ansible_host"}
 
 
 def test_nodes_are_restarted_one_at_a_time() -> None:
@@ -83,5 +83,5 @@ def test_nodes_are_restarted_one_at_a_time() -> None:
 def test_the_interpreter_is_the_distribution_s() -> None:
     """Bug: `python3` was the first of root's PATH, once below /root, where the service may not look."""
     tasks = yaml.safe_load((ANSIBLE / "tasks/install.yml").read_text())
-    [made] = [task["ansible.builtin.command"]["argv"] for task in tasks if "virtual" in task["name"]]
-    assert made[:3] == ["/usr/bin/python3", "-m", "venv"]
+    [argv] = [task["ansible.builtin.command"]["argv"] for task in tasks if "virtual" in task["name"]]
+    assert argv[:3] == ["/usr/bin/python3", "-m", "venv"]

@@ -104,7 +104,7 @@ def test_archive_lag_a_broken_archive_and_a_missing_voter_are_alerted_on() -> No
 
 
 @pytest.mark.parametrize("alert", alerts(), ids=lambda alert: str(alert["alert"]))
-def test_an_alert_says_what_to_do(alert: dict[str, Any]) -> None:
+def test_an_alert_has_a_remedy(alert: dict[str, Any]) -> None:
     assert set(alert) == {"alert", "expr", "for", "labels", "annotations"}
     assert alert["labels"]["severity"] in {"critical", "warning"}
     description = alert["annotations"]["description"]
@@ -119,7 +119,7 @@ def test_every_alert_is_seen_to_fire() -> None:
     assert set(re.findall(r'alertname="(\w+)"', tests)) == {alert["alert"] for alert in alerts()}
 
 
-def test_the_scraped_job_is_the_one_that_is_asked_for() -> None:
+def test_the_scraped_job_is_the_one_that_is_queried() -> None:
     [job] = yaml.safe_load((DEPLOY / "prometheus/scrape.yml").read_text())["scrape_configs"]
     named = {name for _, expr, _ in expressions() for name in re.findall('job="([^"]*)"', expr)}
     assert named == {job["job_name"]}

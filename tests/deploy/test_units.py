@@ -62,7 +62,7 @@ def test_the_node_is_started_as_the_guide_says() -> None:
     assert (arguments.config, arguments.bootstrap) == (settings.DEFAULT_PATH, True)
 
 
-def test_the_verb_of_a_reload_is_one_of_ours() -> None:
+def test_the_command_of_a_reload_is_one_of_ours() -> None:
     """Click itself parses the line; it refuses an unknown flag, and one before the verb."""
     [command] = keys_of("neumann.service")["ExecReload"]
     program, *words = shlex.split(command)
@@ -70,7 +70,7 @@ def test_the_verb_of_a_reload_is_one_of_ours() -> None:
     group.commands["reload"].make_context("reload", words[1:])
 
 
-def test_what_a_person_has_to_mend_is_not_started_again() -> None:
+def test_what_an_operator_has_to_fix_is_not_started_again() -> None:
     keys = keys_of("neumann.service")
     held = set(keys["RestartPreventExitStatus"][0].split())
     assert keys["Restart"] == ["on-failure"]
@@ -89,8 +89,8 @@ def test_what_the_node_writes_to_is_writable_for_it() -> None:
     assert keys["StateDirectory"] == [os.path.basename(NodeConfig().data_dir)]
     assert keys["WorkingDirectory"] == [NodeConfig().data_dir]
     [config] = [block.text for block in blocks(BACKUP_GUIDE) if block.language == "toml"]
-    place = tomllib.loads(config)["backup"]["protect"]
-    assert any(place.startswith(path.lstrip("-")) for path in keys["ReadWritePaths"])
+    location = tomllib.loads(config)["backup"]["protect"]
+    assert any(location.startswith(path.lstrip("-")) for path in keys["ReadWritePaths"])
 
 
 @pytest.mark.parametrize("unit", [unit for unit in UNITS if unit.endswith(".service")])

@@ -25,7 +25,7 @@ def names_in(directory):
     return [path.name for path in directory.iterdir()]
 
 
-def test_no_client_writes_clear_text_unless_it_is_asked_to(tmp_path, monkeypatch):
+def test_no_client_writes_clear_text_unless_that_is_requested(tmp_path, monkeypatch):
     data, key, address = tmp_path / "data", tmp_path / "key", f"127.0.0.1:{free_ports(1)[0]}"
     repo, other, plain = (tmp_path / name for name in ("repo", "other", "plain"))
     for directory in (repo, other, plain):

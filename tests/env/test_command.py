@@ -21,7 +21,7 @@ RUNNERS: list[Callable[[Coroutine[Any, Any, CommandEnd]], CommandEnd]] = [asynci
 
 @pytest.mark.parametrize("run", RUNNERS)
 @pytest.mark.parametrize(
-    ("command", "reason", "status", "said"),
+    ("command", "reason", "status", "stderr"),
     [
         ("true", "ok", 0, ""),
         ("echo why >&2; exit 3", "exit", 3, "why"),
@@ -38,11 +38,11 @@ def test_every_end_has_its_reason(
     command: str,
     reason: str,
     status: int,
-    said: str,
+    stderr: str,
 ) -> None:
     end = run(run_command(command, str(tmp_path), 1.0))
     assert (end.reason, end.status) == (reason, status)
-    assert said in end.stderr_tail and len(end.stderr_tail) < 10_000
+    assert stderr in end.stderr_tail and len(end.stderr_tail) < 10_000
 
 
 @pytest.mark.parametrize("run", RUNNERS)

@@ -22,10 +22,10 @@ from tests.support.ports import free_ports
 class Server(asyncio.Protocol):
     """Answers `echo` with its params, and nothing else."""
 
-    def __init__(self, made: list[Server]) -> None:
+    def __init__(self, connections: list[Server]) -> None:
         self.heard: list[object] = []
         self._unpacker = rpc.new_unpacker()
-        made.append(self)
+        connections.append(self)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -41,43 +41,43 @@ class Server(asyncio.Protocol):
 @asynccontextmanager
 async def server(port: int = 0) -> AsyncIterator[tuple[str, list[Server]]]:
     """(address, connections so far)."""
-    made: list[Server] = []
-    listening = await asyncio.get_running_loop().create_server(lambda: Server(made), "127.0.0.1", port)
+    connections: list[Server] = []
+    listening = await asyncio.get_running_loop().create_server(lambda: Server(connections), "127.0.0.1", port)
     try:
-        yield f"127.0.0.1:{listening.sockets[0].getsockname()[1]}", made
+        yield f"127.0.0.1:{listening.sockets[0].getsockname()[1]}", connections
     finally:
         listening.close()
-        for one in made:
+        for one in connections:
             one.transport.abort()
 
 
 @pytest.fixture
 async def net() -> AsyncIterator[RealNet]:
-    made = RealNet()
-    yield made
-    await made.close()
+    real = RealNet()
+    yield real
+    await real.close()
 
 
-async def test_a_call_is_answered(net: RealNet) -> None:
+async def test_a_call_gets_a_response(net: RealNet) -> None:
     async with server() as (address, _):
         assert await net.call(address, "echo", [1, b"x"], 5.0) == (1, b"x")
 
 
-async def test_a_call_to_nobody_was_not_done(net: RealNet) -> None:
+async def test_a_call_to_a_closed_port_was_not_done(net: RealNet) -> None:
     with pytest.raises(Unavailable):
         await net.call(f"127.0.0.1:{free_ports(1)[0]}", "echo", [], 5.0)
 
 
-async def test_a_call_without_an_answer_is_unknown(net: RealNet) -> None:
-    async with server() as (address, made):
+async def test_a_call_without_a_response_is_unknown(net: RealNet) -> None:
+    async with server() as (address, connections):
         with pytest.raises(OutcomeUnknown):
             await net.call(address, "silence", [], 0.05)
-        heard = len(made[0].heard)
+        heard = len(connections[0].heard)
         calling = asyncio.ensure_future(net.call(address, "silence", [], 5.0))
         async with asyncio.timeout(5):
-            while len(made[0].heard) == heard:
+            while len(connections[0].heard) == heard:
                 await asyncio.sleep(0.001)
-        made[0].transport.abort()
+        connections[0].transport.abort()
         with pytest.raises(OutcomeUnknown):
             await calling
 
@@ -127,7 +127,7 @@ def test_a_connection_that_comes_about_as_its_dialling_is_given_up(
     monkeypatch.setattr(net_module, "_DIAL_TIMEOUT_S", 0.05)
 
     async def dial_and_stand_still() -> None:
-        async with server() as (address, made):
+        async with server() as (address, connections):
             net = RealNet()
             net.send(address, b"lost")
             for _ in range(turns):
@@ -135,7 +135,7 @@ def test_a_connection_that_comes_about_as_its_dialling_is_given_up(
             time.sleep(0.1)
             await asyncio.sleep(0.05)
             deadline_s = time.monotonic() + 5
-            while not any((rpc.NOTIFICATION, "raft", (b"arrives",)) in one.heard for one in made):
+            while not any((rpc.NOTIFICATION, "raft", (b"arrives",)) in one.heard for one in connections):
                 assert time.monotonic() < deadline_s
                 net.send(address, b"arrives")
                 await asyncio.sleep(0.01)

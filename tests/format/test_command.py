@@ -91,8 +91,8 @@ def test_any_bytes_are_a_refusal(data: bytes) -> None:
 @given(data=st.data())
 def test_a_field_of_anything_else(data: st.DataObject) -> None:
     fields: list[Any] = [command.PUT, "t", "k", None, 0, 0, b"\xc0"]
-    for place in data.draw(st.sets(st.integers(0, 6), min_size=1)):
-        fields[place] = data.draw(strategies.plain)
+    for position in data.draw(st.sets(st.integers(0, 6), min_size=1)):
+        fields[position] = data.draw(strategies.plain)
     if is_taken(packed(fields)):
         assert command.decode_body(b"\xdd\x00\x00\x00\x01" + packed(fields)) is not None
 
@@ -101,8 +101,8 @@ def test_a_field_of_anything_else(data: st.DataObject) -> None:
 @given(data=st.data())
 def test_an_operation_of_anything_else(data: st.DataObject) -> None:
     fields: list[Any] = [command.PUT, "t", "k", None, b"\xc0"]
-    for place in data.draw(st.sets(st.integers(0, 4), min_size=1)):
-        fields[place] = data.draw(strategies.plain)
+    for position in data.draw(st.sets(st.integers(0, 4), min_size=1)):
+        fields[position] = data.draw(strategies.plain)
     is_taken(packed([command.BATCH, "", "", None, 0, 0, [fields]]))
 
 
@@ -116,14 +116,14 @@ def test_every_flipped_bit_of_a_command(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("depth", [10, 300, 500, 900, 1023, 5000])
-@pytest.mark.parametrize("place", range(7))
-def test_a_field_that_is_nested_deeply(place: int, depth: int) -> None:
+@pytest.mark.parametrize("position", range(7))
+def test_a_field_that_is_nested_deeply(position: int, depth: int) -> None:
     """The error message for it ended in a RecursionError."""
     fields = [packed(part) for part in (command.PUT, "t", "k", None, 0, 0, b"\xc0")]
-    fields[place] = nested(depth)
+    fields[position] = nested(depth)
     assert not is_taken(b"\x97" + b"".join(fields))
     row = [packed(part) for part in (command.PUT, "t", "k", None, b"\xc0")]
-    row[place % 5] = nested(depth)
+    row[position % 5] = nested(depth)
     batch = b"".join(packed(part) for part in (command.BATCH, "", "", None, 0, 0))
     assert not is_taken(b"\x97" + batch + b"\x91\x95" + b"".join(row))
 

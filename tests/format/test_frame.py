@@ -40,12 +40,12 @@ def forged(change: dict[int, bytes]) -> bytes:
     entries=st.lists(strategies.plain.map(strategies.packed), min_size=1, max_size=20),
 )
 def test_round_trip(first: int, term: int, time_ns: int, parent: int, entries: list[bytes]) -> None:
-    made = frame.encode(Kind.DATA, first, term, time_ns, parent, entries)
-    assert frame.decode(b"before" + made.data + b"behind", 6) == made
-    header = made.header
+    encoded = frame.encode(Kind.DATA, first, term, time_ns, parent, entries)
+    assert frame.decode(b"before" + encoded.data + b"behind", 6) == encoded
+    header = encoded.header
     assert header == (first, first + len(entries) - 1, term, Kind.DATA, time_ns, parent, *header[6:])
-    assert (header.end.index, header.frame_bytes) == (header.last_index, len(made.data))
-    assert made.body[frame.ARRAY_HEADER_BYTES :] == b"".join(entries)
+    assert (header.end.index, header.frame_bytes) == (header.last_index, len(encoded.data))
+    assert encoded.body[frame.ARRAY_HEADER_BYTES :] == b"".join(entries)
 
 
 @pytest.mark.parametrize("number", range(len(FRAMES)))

@@ -84,26 +84,26 @@ def test_a_field_of_anything_else(data: st.DataObject) -> None:
     """If `frames` was a number, this ended in a TypeError; a term that was text ended in one in the core."""
     example = data.draw(st.sampled_from(MESSAGES))
     fields = unpacked(example.data)
-    place = data.draw(st.integers(0, 8))
-    if place in (6, 7) and isinstance(fields[place], list) and data.draw(st.booleans()):
-        inner = data.draw(st.integers(0, len(fields[place]) - 1))
-        was = fields[place][inner]
-        new = fields[place][inner] = data.draw(strategies.plain)
+    position = data.draw(st.integers(0, 8))
+    if position in (6, 7) and isinstance(fields[position], list) and data.draw(st.booleans()):
+        inner = data.draw(st.integers(0, len(fields[position]) - 1))
+        was = fields[position][inner]
+        new = fields[position][inner] = data.draw(strategies.plain)
     else:
-        was = fields[place]
-        new = fields[place] = data.draw(strategies.plain)
+        was = fields[position]
+        new = fields[position] = data.draw(strategies.plain)
     found = decoded(packed(fields))
     if type(new) is not type(was):
-        assert found is None or (place == 7 and new is None)
+        assert found is None or (position == 7 and new is None)
     if type(new) is int and new < 0:
         assert found is None
 
 
 @pytest.mark.parametrize("depth", [400, 1000, 5000])
-@pytest.mark.parametrize("place", range(9))
-def test_a_field_that_is_nested_deeply(place: int, depth: int) -> None:
+@pytest.mark.parametrize("position", range(9))
+def test_a_field_that_is_nested_deeply(position: int, depth: int) -> None:
     fields = [packed(part) for part in unpacked(APPEND.data)]
-    fields[place] = nested(depth)
+    fields[position] = nested(depth)
     assert decoded(b"\x99" + b"".join(fields)) is None
 
 
@@ -155,9 +155,9 @@ def test_an_error_that_is_nested_deeply(depth: int) -> None:
     deep: Any = None
     for _ in range(depth):
         deep = (deep,)
-    answers: list[Any] = [deep, (deep, "text", {}), ("not_found", deep, {})]
-    answers.append(("not_found", "text", {"remedy": deep}))
-    for plain in answers:
+    responses: list[Any] = [deep, (deep, "text", {}), ("not_found", deep, {})]
+    responses.append(("not_found", "text", {"remedy": deep}))
+    for plain in responses:
         assert len(str(rpc.error_from_wire(plain))) < 400
     assert isinstance(rpc.error_from_wire(("not_found", "text", {"x": deep})), NotFound)
 

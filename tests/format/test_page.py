@@ -133,9 +133,9 @@ def test_the_table_s_layout_of_page_and_code() -> None:
 def test_parts_of_an_example_are_those_of_the_offset_table() -> None:
     for name, parts in (("frame", FRAME_PARTS), ("segment", SEGMENT_PARTS), ("record", RECORD_PARTS)):
         rows = offsets(offset_table(name))
-        told = [(int(size), rest) for _, size, rest in rows if size != "-"]
-        assert [size for size, _ in told] == [size for size, _ in parts]
-        assert all(rest.startswith(label) for (_, rest), (_, label) in zip(told, parts, strict=True))
+        documented = [(int(size), rest) for _, size, rest in rows if size != "-"]
+        assert [size for size, _ in documented] == [size for size, _ in parts]
+        assert all(rest.startswith(label) for (_, rest), (_, label) in zip(documented, parts, strict=True))
 
 
 # --- numbers ------------------------------------------------------------------------------------------
@@ -153,8 +153,8 @@ def rows_of(title: str) -> list[tuple[str, ...]]:
 
 
 def test_limits() -> None:
-    told = {name: int(number) for name, number in rows_of("Limits")[1:]}
-    assert told == {name: number for name, number in vars(limits).items() if name.endswith("_MAX")}
+    documented = {name: int(number) for name, number in rows_of("Limits")[1:]}
+    assert documented == {name: number for name, number in vars(limits).items() if name.endswith("_MAX")}
 
 
 def test_kinds() -> None:
@@ -180,9 +180,9 @@ def named(text: str) -> list[tuple[str, type]]:
 
 def test_fields_of_peer_messages() -> None:
     kinds = message.Message.__args__
-    told = [row for row in rows_of("Peer messages") if row[0].isdigit()]
-    assert [name for _, name, _ in told] == [cls.__name__ for cls in kinds]
-    for (_, _, fields), cls in zip(told, kinds, strict=True):
+    documented = [row for row in rows_of("Peer messages") if row[0].isdigit()]
+    assert [name for _, name, _ in documented] == [cls.__name__ for cls in kinds]
+    for (_, _, fields), cls in zip(documented, kinds, strict=True):
         assert named(fields) == list(zip(cls._fields, types_of(cls), strict=True))[:7]
     status = re.search(r"`\[(start_number.*?)\]`", section("Peer messages"), re.DOTALL)
     assert status is not None
@@ -202,8 +202,8 @@ def test_fields_of_slots(title: str, cls: Any) -> None:
 
 
 def test_fields_of_a_marker_and_a_point() -> None:
-    told = next(fields for kind, fields in rows_of("Special entries") if kind == "MARKER")
-    assert [name for name, _ in named(told)] == list(Marker._fields)
+    documented = next(fields for kind, fields in rows_of("Special entries") if kind == "MARKER")
+    assert [name for name, _ in named(documented)] == list(Marker._fields)
     assert [name for name, _ in bracketed("Conventions")] == ["counter", "random"]
     assert f"`[{', '.join(LogPoint._fields)}]`" in section("Conventions")
 

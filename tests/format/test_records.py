@@ -178,9 +178,9 @@ def test_a_field_of_another_type_is_corruption(name: str, data: st.DataObject) -
     encoded = codec.encode(codec.example)
     end = 16 + int.from_bytes(encoded[12:16], "little")
     fields = list(strategies.unpacked(encoded[16:end]))
-    place = data.draw(st.integers(0, len(fields) - 1))
-    was = fields[place]
-    fields[place] = data.draw(strategies.plain.filter(lambda new: type(new) is not type(was)))
+    position = data.draw(st.integers(0, len(fields) - 1))
+    was = fields[position]
+    fields[position] = data.draw(strategies.plain.filter(lambda new: type(new) is not type(was)))
     forged = resealed(encoded[:16] + strategies.packed(fields))
     if name in SLOTS:
         forged = forged.ljust(SLOT_BYTES, b"\0") * SLOT_COUNT
@@ -195,7 +195,7 @@ def test_a_field_of_another_type_is_corruption(name: str, data: st.DataObject) -
 
 
 @pytest.mark.parametrize("name", [*RECORDS, *SLOTS])
-def test_a_later_version_is_told_apart_from_damage(name: str) -> None:
+def test_a_later_version_is_distinguished_from_corruption(name: str) -> None:
     codec = ALL[name]
     encoded = codec.encode(codec.example)
     end = 16 + int.from_bytes(encoded[12:16], "little")

@@ -125,7 +125,7 @@ def test_it_finds_every_flipped_bit(written: tuple[list[Frame], list[bytes]], da
     assert read == good[: len(read)]
 
 
-def test_an_undecodable_body_is_no_damage() -> None:
+def test_an_undecodable_body_is_not_corruption() -> None:
     """An entry that can't be decoded changes nothing, on any node. The reader continues after it."""
     header = frame.encode(Kind.DATA, 1, 1, 1, BASE.chain, [b"\xc1"])
     segment = stranger.Segment(_segment_of([header]))

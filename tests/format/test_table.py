@@ -42,9 +42,9 @@ def test_one_row_is_found_as_in_the_decoded_block(content: Columns, repeats: int
     content = Columns(*(column * repeats for column in content))
     encoded = table.encode_content(content)
     whole = table.decode_rows(encoded, WHERE)
-    for place, key in enumerate(whole.keys):
-        assert table.find_version(encoded, place, key) == whole.version(place)
-        assert table.find_version(encoded, place, key + "-") is None
+    for position, key in enumerate(whole.keys):
+        assert table.find_version(encoded, position, key) == whole.version(position)
+        assert table.find_version(encoded, position, key + "-") is None
     assert table.find_version(encoded, len(whole.keys), whole.keys[0]) is None
 
 
@@ -101,7 +101,7 @@ def test_every_length_is_corruption() -> None:
             table.decode_footer(EXAMPLE.data[:size][-table.FOOTER_BYTES :], WHERE)
 
 
-def test_a_later_version_is_told_apart_from_damage() -> None:
+def test_a_later_version_is_distinguished_from_corruption() -> None:
     head, magic = FOOTER[:-12], b"NEUTAB02"
     with pytest.raises(FormatTooNew, match=WHERE):
         table.decode_footer(head + struct.pack("<I", crc32c(head + magic)) + magic, WHERE)
@@ -136,7 +136,7 @@ def test_no_index_under_a_good_checksum(content: bytes) -> None:
         assert {*map(type, found.first_keys)} == {str}, "an index all the same"
 
 
-def test_each_print_is_one_character_at_the_place_of_its_row():
+def test_each_fingerprint_is_one_character_at_the_position_of_its_row():
     """So many rows have nearly every print, and pairs that UTF-16 would join."""
     rows = [f"t\0{number}" for number in range(200_000)]
     assert list(table.searchable(table.prints_of(rows))) == list(map(table.print_of, rows))

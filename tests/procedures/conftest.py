@@ -22,10 +22,10 @@ def archive(tmp_path: Path) -> Path:
 def cluster(tmp_path: Path, archive: Path) -> Iterator[Cluster]:
     """Three voters with five rows, all of them archived. No segment is sealed just because time passes."""
     wal = {"archive_command": f"cp %p {archive}/%f", "archive_timeout": 3600}
-    with Cluster(tmp_path / "cluster", sections={"wal": wal}) as made:
-        made.start("--bootstrap")
-        made.wait_voters(3)
+    with Cluster(tmp_path / "cluster", sections={"wal": wal}) as running:
+        running.start("--bootstrap")
+        running.wait_voters(3)
         for number in range(5):
-            assert made["n1"].request("PUT", f"/kv/t/k{number}", number).status == 200
-        made["n1"].must_admin("archive-flush")
-        yield made
+            assert running["n1"].request("PUT", f"/kv/t/k{number}", number).status == 200
+        running["n1"].must_admin("archive-flush")
+        yield running

@@ -76,9 +76,9 @@ def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
             assert printed in here, f"{command!r} has no {printed}"
             here = here.replace(printed, own)
         ended = run(["bash", "-o", "pipefail", "-c", here])
-        said = ended.out if ended.out.endswith("\n") else ended.out + "\n"
+        actual = ended.out if ended.out.endswith("\n") else ended.out + "\n"
         assert ended.code == 0, f"$ {here}\nended with {ended.code}: {ended.err}"
-        assert said == output, f"$ {here}\nsaid      {said}the page  {output}"
+        assert actual == output, f"$ {here}\nprinted   {actual}the page  {output}"
     return len(spoken)
 
 
@@ -91,7 +91,7 @@ def main() -> None:
     if options.print:
         print(block(options.print, "sh"), end="")
     else:
-        print(f"{check(options.check)} commands said what the page prints")
+        print(f"{check(options.check)} commands printed what the page shows")
 
 
 if __name__ == "__main__":

@@ -33,9 +33,9 @@ class Operator:
         self.files = files
         self.keys: dict[str, str] = {}
 
-    def typed(self, verb: str, **words: str) -> str:
+    def typed(self, command: str, **words: str) -> str:
         """Type the command that the page has for this verb, with these words in place of its own."""
-        [line] = re.findall(rf"`(neumann-admin {verb} [^`]*)`", PAGE)
+        [line] = re.findall(rf"`(neumann-admin {command} [^`]*)`", PAGE)
         line = re.sub(r"10\.0\.0\.\d", "127.0.0.1", line)
         for printed, own in words.items():
             line = line.replace(printed, own)
@@ -58,8 +58,8 @@ class Operator:
         lines = [f'{key} = "{value}"' for key, value in self.keys.items()]
         own = "\n".join(lines).replace("/etc/neumann/n1", f"/etc/neumann/{member.id}")
         member.config.write_text(f"{text}[security]\n{own.replace('/etc/neumann', str(etc))}\n")
-        said = must([BIN / "neumann-admin", "reload"], {"NEUMANN_CONFIG": str(member.config)})
-        assert "changed" in said and "restart" not in said
+        output = must([BIN / "neumann-admin", "reload"], {"NEUMANN_CONFIG": str(member.config)})
+        assert "changed" in output and "restart" not in output
 
 
 @asynccontextmanager
@@ -89,10 +89,10 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """An open cluster that protects itself."""
     sections = {"backup": {"protect": str(tmp_path / "backups")}, "security": {"insecure": True}}
     (tmp_path / "files").mkdir()
-    with Cluster(tmp_path / "cluster", sections=sections, is_closed=False) as made:
-        made.start("--bootstrap")
-        made.wait_voters(3)
-        yield made
+    with Cluster(tmp_path / "cluster", sections=sections, is_closed=False) as running:
+        running.start("--bootstrap")
+        running.wait_voters(3)
+        yield running
 
 
 @pytest.mark.timeout(180)
@@ -104,8 +104,8 @@ async def test_three_nodes_are_closed_and_opened_again(cluster: Cluster, tmp_pat
     async with writing(cluster.contact):
         await operator.set(tls="accept", **files)
         await operator.set(tls="prefer")
-        made = operator.typed("token-create", NAME="program", ROLE="write")
-        access["token"] = made.split()[1]
+        created = operator.typed("token-create", NAME="program", ROLE="write")
+        access["token"] = created.split()[1]
         nightly = operator.typed("token-create", NAME="nightly", ROLE="backup").split()[1]
         await operator.set(tokens_file="/etc/neumann/tokens")
     async with writing(cluster.contact, **access):
@@ -146,16 +146,16 @@ def check_secrets(cluster: Cluster, root: Path, tokens: list[str]) -> None:
     keys = [path.read_text().splitlines()[2] for path in (root / "files/certs").glob("*.key")]
     secrets = [*tokens, *keys]
     assert len(secrets) == 6
-    places = [root / "backups", root / "away", *(member.data for member in cluster.members)]
-    found = [path for place in places for path in place.rglob("*") if path.is_file()]
+    directories = [root / "backups", root / "away", *(member.data for member in cluster.members)]
+    found = [path for directory in directories for path in directory.rglob("*") if path.is_file()]
     found += [member.log for member in cluster.members] + list(Path("/proc").glob("[0-9]*/cmdline"))
     for path in found:
         data = read(path)
         assert not [path for secret in secrets if secret.encode() in data]
     here: dict[str, Any] = {"NEUMANN_CONFIG": str(cluster["n1"].config)}
-    for verb in ("cluster-info", "reload", "stats"):
-        said = must([BIN / "neumann-admin", verb], here)
-        assert not [secret for secret in secrets if secret in said]
+    for command in ("cluster-info", "reload", "stats"):
+        output = must([BIN / "neumann-admin", command], here)
+        assert not [secret for secret in secrets if secret in output]
 
 
 def read(path: Path) -> bytes:

@@ -42,25 +42,25 @@ class Writer(threading.Thread):
                 return
             key = f"{self.name}-{number}"
             try:
-                answer = member.request("PUT", f"/kv/load/{key}", {"n": number}, timeout_s=5)
+                response = member.request("PUT", f"/kv/load/{key}", {"n": number}, timeout_s=5)
             except OSError:
                 member = next(self._members)
                 continue
-            if answer.status == 200:
-                self.acknowledged[key] = answer.body["revision"]
+            if response.status == 200:
+                self.acknowledged[key] = response.body["revision"]
             else:
-                assert answer.status in (429, 503, 504), answer
+                assert response.status in (429, 503, 504), response
                 member = next(self._members)
 
 
 def test_any_node_takes_a_write_and_every_node_reads_it(cluster: Cluster) -> None:
     for writer in cluster.members:
-        answer = writer.request("PUT", f"/kv/cities/{writer.id}", {"name": writer.id})
-        assert answer.status == 200, answer
+        response = writer.request("PUT", f"/kv/cities/{writer.id}", {"name": writer.id})
+        assert response.status == 200, response
         for reader in cluster.members:
             read = reader.request("GET", f"/kv/cities/{writer.id}")
             assert (read.status, read.body) == (200, {"name": writer.id})
-            assert read.headers["ETag"] == f'"{answer.body["revision"]}"'
+            assert read.headers["ETag"] == f'"{response.body["revision"]}"'
 
 
 def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: Cluster) -> None:
@@ -92,12 +92,12 @@ def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> 
     for member in others:
         member.kill()
     cluster.wait_for(lambda status: status["verdict"] == "DOWN", "a lost majority")
-    said = alone.admin("cluster-status", "--wait", "1", "--for", "voters=3")
-    assert said.code == 8, said
-    assert said.out.startswith("DOWN") and "after 1 s" in said.err
+    result = alone.admin("cluster-status", "--wait", "1", "--for", "voters=3")
+    assert result.code == 8, result
+    assert result.out.startswith("DOWN") and "after 1 s" in result.err
     others[0].start()
-    said = alone.admin("cluster-status", "--wait", "30", "--for", "voters=3")
-    assert said.code == 0 and said.out.startswith("DEGRADED"), said
+    result = alone.admin("cluster-status", "--wait", "30", "--for", "voters=3")
+    assert result.code == 0 and result.out.startswith("DEGRADED"), result
 
 
 def scan(member: Member, table: str) -> list[dict[str, object]]:
@@ -105,9 +105,9 @@ def scan(member: Member, table: str) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
     cursor = ""
     while True:
-        answer = member.request("GET", f"/kv/{table}?limit=5000" + (f"&cursor={cursor}" if cursor else ""))
-        assert answer.status == 200, answer
-        rows += answer.body["rows"]
-        cursor = answer.body["cursor"]
+        response = member.request("GET", f"/kv/{table}?limit=5000" + (f"&cursor={cursor}" if cursor else ""))
+        assert response.status == 200, response
+        rows += response.body["rows"]
+        cursor = response.body["cursor"]
         if not cursor:
             return rows

@@ -98,9 +98,9 @@ def test_the_newest_manifest(alone: Member, *, published: bool) -> None:
 def test_both_slots_of_the_only_vote(alone: Member) -> None:
     for offset in (20, 4116):
         flip(alone.data / "raft/vote", offset)
-    said = refusal(alone)
-    assert "only voter" in said
-    type_remedy(alone, said)
+    message = refusal(alone)
+    assert "only voter" in message
+    type_remedy(alone, message)
     assert serves_all(alone)
 
 
@@ -113,9 +113,9 @@ def test_both_slots_of_a_vote(one: Member) -> None:
 def test_the_identity_of_the_only_node(alone: Member) -> None:
     """Bug: it named no remedy."""
     flip(alone.data / "raft/identity", 20)
-    said = refusal(alone)
-    assert "raft/identity" in said
-    type_remedy(alone, said)
+    message = refusal(alone)
+    assert "raft/identity" in message
+    type_remedy(alone, message)
     assert serves_all(alone)
 
 

@@ -24,25 +24,29 @@ ROWS = 30
 # The archive command, the way to copy published snapshots, and the kind of place.
 COMMANDS = {
     "cp": ("cp %p {there}/wal/%f", "cp -a {snapshots} {there}/", "directory"),
-    "rsync": ("rsync -e '{ssh}' %p {place}/wal/%f", "rsync -aH -e '{ssh}' {snapshots} {place}/", "host"),
+    "rsync": (
+        "rsync -e '{ssh}' %p {location}/wal/%f",
+        "rsync -aH -e '{ssh}' {snapshots} {location}/",
+        "host",
+    ),
     "scp": (
-        "scp -q -F {config} %p {place}/wal/%f",
-        "scp -qr -F {config} {snapshots}/[0-9]* {place}/snapshots/",
+        "scp -q -F {config} %p {location}/wal/%f",
+        "scp -qr -F {config} {snapshots}/[0-9]* {location}/snapshots/",
         "host",
     ),
     "aws": (
-        "{aws} s3 cp --quiet %p {place}/wal/%f",
-        "{aws} s3 cp --quiet --recursive {snapshots} {place}/snapshots",
+        "{aws} s3 cp --quiet %p {location}/wal/%f",
+        "{aws} s3 cp --quiet --recursive {snapshots} {location}/snapshots",
         "store",
     ),
     "wal-push host": (
-        "{bin}/neumann-admin wal-push %p {place}/wal",
-        "rsync -aH -e '{ssh}' {snapshots} {place}/",
+        "{bin}/neumann-admin wal-push %p {location}/wal",
+        "rsync -aH -e '{ssh}' {snapshots} {location}/",
         "host",
     ),
     "wal-push store": (
-        "{bin}/neumann-admin wal-push %p {place}/wal",
-        "{aws} s3 cp --quiet --recursive {snapshots} {place}/snapshots",
+        "{bin}/neumann-admin wal-push %p {location}/wal",
+        "{aws} s3 cp --quiet --recursive {snapshots} {location}/snapshots",
         "store",
     ),
 }
@@ -69,22 +73,22 @@ def test_archived_and_brought_back(
     (there / "wal").mkdir(parents=True)
     if name == "scp":  # scp copies no links
         (there / "snapshots").mkdir()
-    places = {
+    locations = {
         "directory": str(there),
         "host": f"{remotes.ALIAS}:{there}",
         "store": f"s3://{remotes.BUCKET}/{uuid.uuid4()}",
     }
-    place = places[kind]
+    location = locations[kind]
     words = {
         "there": there,
-        "place": place,
+        "location": location,
         "config": host.config,
         "ssh": host.environ["NEUMANN_SSH"],
         "aws": " ".join(remotes.aws_command()),
         "bin": BIN,
     }
     wal = {"archive_command": command.format(**words), "archive_timeout": 600}
-    with Cluster(tmp_path, ids=("n1",), sections={"wal": wal, "backup": {"repo": place}}) as cluster:
+    with Cluster(tmp_path, ids=("n1",), sections={"wal": wal, "backup": {"repo": location}}) as cluster:
         node = cluster["n1"]
         cluster.start("--bootstrap")
         for number in range(ROWS):
@@ -94,10 +98,10 @@ def test_archived_and_brought_back(
         subprocess.run(["sh", "-c", copy.format(**words, snapshots=snapshots)], check=True)
         assert node.request("PUT", "/kv/t/last", "last").status == 200
         checked = json.loads(
-            node.must_admin("archive-check", "--wal-dir", f"{place}/wal", "--format", "json")
+            node.must_admin("archive-check", "--wal-dir", f"{location}/wal", "--format", "json")
         )
-        assert checked["read_back"]["path"] == f"{place}/wal/{checked['file']}"
-        look(node, place)
+        assert checked["read_back"]["path"] == f"{location}/wal/{checked['file']}"
+        look(node, location)
         node.kill()
         shutil.rmtree(node.data)
         node.data.mkdir()
@@ -119,13 +123,13 @@ def replay(node: Member, flag: str) -> str:
     return node.must_admin("wal-replay", "--until", "latest", flag, "--format", "json", "--quiet")
 
 
-def look(node: Member, place: str) -> None:
+def look(node: Member, location: str) -> None:
     """Run the verbs that only read, once with [backup] repo in the configuration, and once with the name."""
     listed = json.loads(node.must_admin("wal-list", "--format", "json"))
     assert listed["wrong"] == [] and listed["restore_points"] and listed["windows"][0]["last_index"] > ROWS
-    verified = json.loads(node.must_admin("wal-verify", "--repo", place, "--format", "json"))
+    verified = json.loads(node.must_admin("wal-verify", "--repo", location, "--format", "json"))
     assert verified["checked_files"] >= 1 and verified["log"] == listed["log"]
     found = json.loads(node.must_admin("wal-search", "--key", "last", "--format", "json"))
     assert [entry["key"] for entry in found["entries"]] == ["last"]
-    at = json.loads(node.must_admin("snapshot-list", "--dir", f"{place}/snapshots", "--format", "json"))
+    at = json.loads(node.must_admin("snapshot-list", "--dir", f"{location}/snapshots", "--format", "json"))
     assert at["snapshots"] and all(one["complete"] for one in at["snapshots"])

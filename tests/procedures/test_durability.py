@@ -82,7 +82,7 @@ def test_two_nodes_sync_the_log_before_the_reply(tmp_path: Path) -> None:
         for member in cluster.members:
             (tmp_path / f"trace-{member.id}").mkdir()
             traces[member.id] = Trace(member, tmp_path / f"trace-{member.id}")
-        asked = time.time()
+        requested = time.time()
         assert leader.request("PUT", "/kv/t/traced", 2).status == 200
         traces[leader.id].wait_for_reply()
         calls = {node_id: trace.read() for node_id, trace in traces.items()}
@@ -91,9 +91,9 @@ def test_two_nodes_sync_the_log_before_the_reply(tmp_path: Path) -> None:
     assert len(replies) == 1
     synced = {
         node_id
-        for node_id, made in calls.items()
-        for call in made
+        for node_id, node_calls in calls.items()
+        for call in node_calls
         if call.name == "fdatasync" and ".wal>" in call.arguments
-        if asked < call.begin and call.end < replies[0].begin
+        if requested < call.begin and call.end < replies[0].begin
     }
     assert len(synced) >= 2, f"only {synced} had synced the log before the reply"

@@ -77,24 +77,24 @@ def test_the_queue_does_each_job_once(tmp_path: Path) -> None:
 
 
 @contextlib.contextmanager
-def losing_first_answers(node: Member) -> Iterator[str]:
+def losing_first_responses(node: Member) -> Iterator[str]:
     """The URL of a proxy. It passes each request on, but the answer only if the request is a repetition."""
     seen = set()
 
     class Proxy(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             with socket.create_connection((node.host, node.admin_port)) as onward:
-                asked = b""
+                request = b""
                 while True:
                     source = select.select([self.request, onward], [], [])[0][0]
                     data = source.recv(65536)
-                    if not data or (source is onward and asked not in seen):
-                        seen.add(asked)
+                    if not data or (source is onward and request not in seen):
+                        seen.add(request)
                         return
                     if source is onward:
                         self.request.sendall(data)
                     else:
-                        asked += data
+                        request += data
                         onward.sendall(data)
 
     with socketserver.TCPServer(("127.0.0.1", 0), Proxy) as server:
@@ -105,13 +105,13 @@ def losing_first_answers(node: Member) -> Iterator[str]:
             server.shutdown()
 
 
-def test_the_queue_does_a_job_although_answers_are_lost(tmp_path: Path) -> None:
+def test_the_queue_does_a_job_although_responses_are_lost(tmp_path: Path) -> None:
     """Bug: a worker had taken a job, and the connection broke when it looked whose name is there. It believed
     that another worker was faster, so nobody did the job."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
         node = cluster.members[0]
-        with losing_first_answers(node) as url, queue_at(url, tmp_path, 1) as queue:
+        with losing_first_responses(node) as url, queue_at(url, tmp_path, 1) as queue:
             added = run(["bash", queue, "add", "7"])
             wait_until_done(node)
     assert (added.code, (tmp_path / "done").read_text()) == (0, "7\n")

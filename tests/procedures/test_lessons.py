@@ -16,8 +16,10 @@ def test_rqlite_2050_1088_a_follower_is_asked_for_a_backup(cluster: Cluster, arc
     followers = [member for member in cluster.members if member is not cluster.leader()]
     for number, follower in enumerate(followers):
         assert follower.request("PUT", f"/kv/t/before-{number}", number).status == 200
-        made = json.loads(follower.must_admin("snapshot", "--format", "json"))
-        follower.must_admin("verify-checksums", "--snapshot", follower.data / "raft/snapshots" / made["id"])
+        snapshot = json.loads(follower.must_admin("snapshot", "--format", "json"))
+        follower.must_admin(
+            "verify-checksums", "--snapshot", follower.data / "raft/snapshots" / snapshot["id"]
+        )
         follower.must_admin("restore-point", f"point-{number}")
         follower.must_admin("archive-check", "--wal-dir", archive)
     listed = json.loads(followers[0].must_admin("wal-list", "--wal-dir", archive, "--format", "json"))

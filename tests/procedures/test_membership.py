@@ -29,8 +29,8 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def put(member: Member, key: str, value: object) -> None:
-    answer = member.request("PUT", f"/kv/t/{key}", value)
-    assert answer.status == 200, answer
+    response = member.request("PUT", f"/kv/t/{key}", value)
+    assert response.status == 200, response
 
 
 def rows(member: Member) -> dict[str, Any]:
@@ -44,8 +44,8 @@ def until(holds: Callable[[], bool], what: str) -> None:
         time.sleep(0.1)
 
 
-def storage(asked: Member, node_id: str) -> str:
-    lines = asked.request("GET", "/admin/members").body["members"]
+def storage(member: Member, node_id: str) -> str:
+    lines = member.request("GET", "/admin/members").body["members"]
     return next(str(line["storage_id"]) for line in lines if line["node_id"] == node_id)
 
 
@@ -59,8 +59,8 @@ def test_a_wiped_node_is_replaced_by_itself_and_the_cluster_is_safe_again(cluste
     until(lambda: leader.admin("cluster-status").code == 1, "the leader misses it")
     put(leader, "meanwhile", 1)
     wiped.start("--bootstrap")
-    said = leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
-    assert said.startswith("SAFE     tolerates the loss of 1 of 3 nodes")
+    output = leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
+    assert output.startswith("SAFE     tolerates the loss of 1 of 3 nodes")
     assert storage(leader, wiped.id) != old
     other.kill()
     put(wiped, "its-vote", 2)
@@ -73,8 +73,8 @@ def test_rejoin_beside_the_running_server(cluster: Cluster) -> None:
     needed = leader.admin("rejoin", "--yes")
     assert needed.code == 9 and "has no other leader" in needed.err
     old = storage(leader, one.id)
-    said = one.must_admin("rejoin", "--yes")
-    assert "set aside as" in said and "joins as new" in said
+    output = one.must_admin("rejoin", "--yes")
+    assert "set aside as" in output and "joins as new" in output
     assert [path.name for path in (one.data / "aside").glob("*/raft")] == ["raft"]
     until(lambda: storage(leader, one.id) != old, "it is another storage")
     leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
@@ -109,14 +109,14 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
         member.start("--bootstrap")
     one = emptied[0]
 
-    def told() -> str:
+    def headline() -> str:
         try:
             return str(one.request("GET", "/health").body.get("error"))
         except OSError:
             return ""
 
     until(
-        lambda: told() == "no quorum: n1 has a vote, but there is no leader yet",
+        lambda: headline() == "no quorum: n1 has a vote, but there is no leader yet",
         "an empty node names who has a vote",
     )
     down = left.admin("cluster-status")
@@ -136,7 +136,7 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
     assert rows(one) == {f"k{n:02}": n for n in range(ROWS)}
 
 
-def test_a_fourth_node_and_leadership_go_where_the_operator_says(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_fourth_node_and_leadership_follow_the_operators_commands(cluster: Cluster, tmp_path: Path) -> None:
     first, second, third = cluster.members
     fourth = Member("n4", tmp_path)
     fourth.write_config({m.id: m.address for m in (*cluster.members, fourth)}, {})
@@ -160,7 +160,7 @@ def test_a_fourth_node_and_leadership_go_where_the_operator_says(cluster: Cluste
             fourth.stop()
 
 
-def test_a_leader_that_is_told_to_end_hands_over_before_it_ends(cluster: Cluster) -> None:
+def test_a_leader_that_is_stopped_hands_over_before_it_ends(cluster: Cluster) -> None:
     """Otherwise, each restart of a leader would make the others wait for an election timeout."""
     leader = cluster.leader()
     rest = [member for member in cluster.members if member is not leader]

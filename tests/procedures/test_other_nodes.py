@@ -34,7 +34,7 @@ def life(cluster: Cluster, archive: Path) -> Life:
     return Life(status["leader"], status["term"], status["timeline"], listed)
 
 
-def stranger(cluster: Cluster, directory: Path, archive: Path, node_id: str) -> Member:
+def non_member(cluster: Cluster, directory: Path, archive: Path, node_id: str) -> Member:
     """A node at another address that has the cluster's peers in its configuration, as a clone has."""
     member = Member(node_id, directory)
     peers = {one.id: one.address for one in cluster.members if one.id != node_id}
@@ -66,17 +66,17 @@ def takes_a_write(member: Member, timeout_s: float) -> bool:
         return False
 
 
-def says(clone: Member, expected: str) -> str:
+def health_error(clone: Member, expected: str) -> str:
     """The reason why it does not serve, once that is the expected one."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         try:
-            answer = clone.request("GET", "/health", timeout_s=2)
+            response = clone.request("GET", "/health", timeout_s=2)
         except OSError:
             time.sleep(0.1)
             continue
-        if answer.status == 503 and expected in str(answer.body):
-            return str(answer.body)
+        if response.status == 503 and expected in str(response.body):
+            return str(response.body)
         time.sleep(0.1)
     raise AssertionError(f"{clone.id} did not say {expected!r}")
 
@@ -96,14 +96,14 @@ def test_a_member_of_the_old_timeline_comes_back(cluster: Cluster, archive: Path
     cluster.start("--bootstrap")
     cluster.wait_voters(3)
     cluster["n1"].must_admin("archive-flush")
-    watch(cluster, stranger(cluster, old, archive, "n3"), archive)
+    watch(cluster, non_member(cluster, old, archive, "n3"), archive)
 
 
 @pytest.mark.slow
 def test_a_sibling_that_was_restored_elsewhere(cluster: Cluster, archive: Path, tmp_path: Path) -> None:
     """Somebody else restored it from the same archive, and started it with the live cluster's peers."""
     elsewhere = tmp_path / "elsewhere"
-    sibling = stranger(cluster, elsewhere, archive, "n1")
+    sibling = non_member(cluster, elsewhere, archive, "n1")
     refused = sibling.admin("wal-replay", "--wal-dir", archive, "--until", "latest", "--yes")
     assert refused.code == 7, refused  # its peers serve this same cluster
     restored = sibling.admin(
@@ -115,7 +115,7 @@ def test_a_sibling_that_was_restored_elsewhere(cluster: Cluster, archive: Path, 
     watch(cluster, sibling, archive)
     before = life(cluster, archive)
     sibling.start("--bootstrap")
-    assert "was active when this timeline was created" in says(sibling, "has ended")
+    assert "was active when this timeline was created" in health_error(sibling, "has ended")
     assert life(cluster, archive)[:3] == before[:3]
     assert not [path.name for path in archive.iterdir() if path.name.startswith("00000002")]
     sibling.kill()
@@ -129,11 +129,11 @@ def test_a_copy_of_a_members_disk(cluster: Cluster, archive: Path, tmp_path: Pat
     shutil.copytree(cluster["n3"].directory, copied / "n3")
     cluster["n3"].start("--bootstrap")
     cluster.wait_serving()
-    clone = stranger(cluster, copied, archive, "n3")
+    clone = non_member(cluster, copied, archive, "n3")
     watch(cluster, clone, archive)
     clone.start("--bootstrap")
-    said = says(clone, "disk of member")
-    assert cluster["n3"].address in said and clone.address in said
+    error = health_error(clone, "disk of member")
+    assert cluster["n3"].address in error and clone.address in error
     leader = cluster.leader()
     leader.kill()
     deadline = time.monotonic() + 20

@@ -81,8 +81,10 @@ class ByHand(Site):
     def type(self, typed: Typed, line: int) -> str:
         if match := _ANSIBLE.fullmatch(typed.command.strip()):
             names = NODES if match[1] == "all" else match[1].replace("node", "n").split(",")
-            verb = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(match[3])
-            command = f"systemctl {verb} neumann" if match[2] == "systemd" else match[3]
+            action = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(
+                match[3]
+            )
+            command = f"systemctl {action} neumann" if match[2] == "systemd" else match[3]
             return super().type(Typed(tuple(names), f"{command}\n", typed.printed), line)
         if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
             return super().type(Typed((f"n{match[1]}",), match[2], ""), line)
@@ -98,7 +100,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
     programs.require("curl", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
-    made = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
+    site = ByHand(tmp_path, PAGE, tomllib.loads(config.text.replace("/mnt/backup", str(repository))))
     for name in ("wal", "snapshots"):
         (repository / name).mkdir(parents=True)
     (tmp_path / "sshd").mkdir()
@@ -106,17 +108,17 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
         host.config.write_text(host.config.read_text().replace("Host backup", "Host backup node1"))
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
-        made.program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
-        made.program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
-        made.program("aws", f'exec {shutil.which("aws")} --endpoint-url "$AWS_ENDPOINT_URL" "$@"')
-        made.program("watch", 'exec sh -c "$1"')  # once
+        site.program("ssh", f'exec /usr/bin/ssh -F {host.config} "$@"')
+        site.program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
+        site.program("aws", f'exec {shutil.which("aws")} --endpoint-url "$AWS_ENDPOINT_URL" "$@"')
+        site.program("watch", 'exec sh -c "$1"')  # once
         # An archive of a machine's directory has its paths as on that machine.
-        made.environ = {"TAR_OPTIONS": f"--transform=s,^{str(tmp_path)[1:]}/n1/,,"}
-        made.replaced = {"$(date +%Y%m%d)": "20240115"}
+        site.environ = {"TAR_OPTIONS": f"--transform=s,^{str(tmp_path)[1:]}/n1/,,"}
+        site.replaced = {"$(date +%Y%m%d)": "20240115"}
         try:
-            yield made
+            yield site
         finally:
-            made.close()
+            site.close()
 
 
 @pytest.mark.timeout(300)

@@ -75,13 +75,13 @@ def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
     )
     assert usage is not None, "an example says how it is run"
     given = tmp_path / "data" if usage[1] == "DIRECTORY" else cluster.contact
-    said = must([sys.executable, "-W", "error", path, given])
+    output = must([sys.executable, "-W", "error", path, given])
     expected = {
         "counter.py": "every value once: True\n",
         "jobs.py": "every job once: True\n",
         "exactly_once.py": "done now: True\ndone now: False\n[('ann', 60), ('bob', 40)]\n",
     }
-    assert said.endswith(expected.get(path.name, "")) and said
+    assert output.endswith(expected.get(path.name, "")) and output
 
 
 async def test_a_client_follows_the_leader(cluster: Cluster) -> None:

@@ -16,9 +16,9 @@ from tests.procedures.drill.stage import differences
 
 @pytest.fixture
 def record(tmp_path: Path) -> Iterator[Record]:
-    made = Record(tmp_path / "record.jsonl")
-    yield made
-    made.close()
+    opened = Record(tmp_path / "record.jsonl")
+    yield opened
+    opened.close()
 
 
 def test_state_at_an_index(record: Record) -> None:

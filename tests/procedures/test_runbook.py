@@ -37,9 +37,9 @@ def typed(node: Member, line: str) -> Ended:
 
 
 def test_snapshot_and_its_metrics(node: Member) -> None:
-    made = typed(node, "curl -X POST http://NODE/admin/snapshot")
-    snapshot = json.loads(made.out)
-    assert made.code == 0
+    result = typed(node, "curl -X POST http://NODE/admin/snapshot")
+    snapshot = json.loads(result.out)
+    assert result.code == 0
     assert node.id in snapshot["durable_on"] and len(snapshot["durable_on"]) >= 2
     assert (node.data / "raft/snapshots/latest").resolve().name == snapshot["id"]
     metrics = typed(node, "curl -s http://NODE/metrics | grep snapshot")

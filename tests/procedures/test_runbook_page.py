@@ -36,11 +36,11 @@ LINES_MAX, COMMANDS_MAX = 300, 5
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     programs.require("curl")
-    made = Site(tmp_path, PAGE, {"backup": {"protect": str(tmp_path / "backup/backups/neumann")}})
+    site = Site(tmp_path, PAGE, {"backup": {"protect": str(tmp_path / "backup/backups/neumann")}})
     try:
-        yield made
+        yield site
     finally:
-        made.close()
+        site.close()
 
 
 def accident(site: Site) -> None:

@@ -74,8 +74,8 @@ def must(command: Command, environ: Environ | None = None, timeout_s: float = 12
     """The output of a command that must succeed."""
     ended = run(command, environ, timeout_s)
     if ended.code:
-        said = (ended.err or ended.out).strip()
-        raise CommandFailed(f"`{' '.join(str(word) for word in command)}` ended with {ended.code}: {said}")
+        output = (ended.err or ended.out).strip()
+        raise CommandFailed(f"`{' '.join(str(word) for word in command)}` ended with {ended.code}: {output}")
     return ended.out
 
 
@@ -190,10 +190,10 @@ class Member:
 
     def must_request(self, method: str, path: str, body: object = None) -> Any:
         """The body of an answer that must have status 200."""
-        answer = self.request(method, path, body)
-        if answer.status != 200:
-            raise CommandFailed(f"{method} {path} was answered with {answer.status}: {answer.body}")
-        return answer.body
+        response = self.request(method, path, body)
+        if response.status != 200:
+            raise CommandFailed(f"{method} {path} was answered with {response.status}: {response.body}")
+        return response.body
 
     @property
     def environ(self) -> Environ:
@@ -219,10 +219,10 @@ class Member:
     def status(self, timeout_s: float = 5) -> dict[str, Any]:
         """GET /admin/status, or {} while it doesn't answer."""
         try:
-            answer = self.request("GET", "/admin/status", timeout_s=timeout_s)
+            response = self.request("GET", "/admin/status", timeout_s=timeout_s)
         except OSError:
             return {}
-        return dict(answer.body) if answer.status == 200 else {}
+        return dict(response.body) if response.status == 200 else {}
 
 
 class Cluster:

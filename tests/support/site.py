@@ -118,14 +118,14 @@ class Site:
             "/offsite": self.root / "offsite",
         }
 
-        def place(match: re.Match[str]) -> str:
+        def relocate(match: re.Match[str]) -> str:
             path = match[0]
             for printed, own in shared.items():
                 if path == printed or path.startswith(f"{printed}/"):
                     return f"{own}{path.removeprefix(printed)}"
             return f"{here}{path}"
 
-        text = _ABSOLUTE.sub(place, text)
+        text = _ABSOLUTE.sub(relocate, text)
         replaced = {
             "http://127.0.0.1:9090": member.admin_url if member else "nowhere",
             "http://leader:9090": member.admin_url if member else "nowhere",
@@ -147,7 +147,7 @@ class Site:
 
     def type(self, typed: Typed, line: int) -> str:
         """Type a command on each of its machines, and compare."""
-        said = []
+        outputs = []
         for machine in typed.machines:
             if match := _SYSTEMCTL.fullmatch(typed.command.strip()):
                 self.systemctl(machine, match[1])
@@ -167,16 +167,16 @@ class Site:
             wanted = self.adapted(typed.printed, machine)
             if not pattern(wanted).fullmatch(out):
                 self.problems.append(f"{where}printed\n{out}\nand not\n{wanted}")
-            said.append(out)
-        return "".join(said)
+            outputs.append(out)
+        return "".join(outputs)
 
-    def systemctl(self, machine: str, verb: str) -> None:
+    def systemctl(self, machine: str, action: str) -> None:
         """As systemd does it. The unit has --bootstrap."""
         member = self.member(machine)
         assert member is not None
-        if verb != "start" and member.is_running():
+        if action != "start" and member.is_running():
             member.stop()
-        if verb != "stop":
+        if action != "stop":
             member.start("--bootstrap")
 
     def put(self, key: str, value: object) -> None:
@@ -194,9 +194,9 @@ class Site:
 
     def rows(self, cluster: Cluster) -> dict[str, Any]:
         """The rows of every member, which must agree."""
-        said: Sequence[Mapping[str, Any]] = [
+        outputs: Sequence[Mapping[str, Any]] = [
             {row["key"]: row["value"] for row in member.must_request("GET", "/kv/cities")["rows"]}
             for member in cluster.members
         ]
-        assert said[0] == said[1] == said[2]
-        return dict(said[0])
+        assert outputs[0] == outputs[1] == outputs[2]
+        return dict(outputs[0])

@@ -37,10 +37,10 @@ def change_over(stage: Stage) -> None:
 def begin_again(stage: Stage, row: Row, first: Member, *words: str) -> int:
     """Restore the end of the archive on this node, and start all. Returns the index that was reached."""
     with stage.restoring(row):
-        said = first.must_admin("wal-replay", "--until", "latest", *words, "--yes", "--format", "json")
+        output = first.must_admin("wal-replay", "--until", "latest", *words, "--yes", "--format", "json")
         stage.cluster.start("--bootstrap")
     stage.cluster.wait_voters(3)
-    return int(json.loads(said)["restored"]["index"])
+    return int(json.loads(output)["restored"]["index"])
 
 
 def run(stage: Stage, row: Row) -> None:

@@ -140,8 +140,8 @@ class Stage:
     @contextlib.contextmanager
     def alone(self, name: str) -> Iterator[Cluster]:
         """A machine beside the cluster, where a backup is brought back to be looked at."""
-        with Cluster(self.root / "alone", ids=(name,)) as place:
-            yield place
+        with Cluster(self.root / "alone", ids=(name,)) as cluster:
+            yield cluster
 
     def check(self, row: Row, expected: State, members: Sequence[Member], lost: Write) -> None:
         """Compare every row on the running cluster of `members` with `expected`; fills `row`.
@@ -155,15 +155,15 @@ class Stage:
         finally:
             reader.close()
         digest = expected.digest()
-        said = [json.loads(member.must_admin("stats", "--format", "json")) for member in members]
-        row.recovered_to = f"{expected.last.index} {_moment(expected.last.acked_ns)}"
+        stats = [json.loads(member.must_admin("stats", "--format", "json")) for member in members]
+        row.recovered_to = f"{expected.last.index} {_time_text(expected.last.acked_ns)}"
         row.rows_expected, row.rows_found = len(expected.rows), len(found)
-        row.digest_match = all(one["content_digest"] == digest for one in said)
+        row.digest_match = all(one["content_digest"] == digest for one in stats)
         row.rpo_seconds = (lost.acked_ns - expected.last.acked_ns) / 1e9
-        if wrong := differences(expected.rows, found):
-            raise Wrong(f"{wrong[0]} rows differ, such as {'; '.join(wrong[1])}")
+        if differing := differences(expected.rows, found):
+            raise Wrong(f"{differing[0]} rows differ, such as {'; '.join(differing[1])}")
         if not row.digest_match:
-            raise Wrong(f"content digest {digest} expected, the nodes say {said}")
+            raise Wrong(f"content digest {digest} expected, the nodes say {stats}")
         for member in members:
             member.must_admin("verify-checksums")
             counted = must(["sh", "-c", f"'{BIN}/neumann-admin' stats | grep total_entries"], member.environ)
@@ -173,15 +173,15 @@ class Stage:
 
 def differences(expected: Rows, found: Rows) -> tuple[int, list[str]] | None:
     """How many rows differ, and the first of them in words; None if none."""
-    wrong = sorted(row for row in expected.keys() | found.keys() if expected.get(row) != found.get(row))
-    if not wrong:
+    differing = sorted(row for row in expected.keys() | found.keys() if expected.get(row) != found.get(row))
+    if not differing:
         return None
     shown = [
         f"{'/'.join(row)}: expected {expected.get(row)}, found {found.get(row)}"
-        for row in wrong[:_DIFFERENCES_SHOWN]
+        for row in differing[:_DIFFERENCES_SHOWN]
     ]
-    return len(wrong), shown
+    return len(differing), shown
 
 
-def _moment(ns: int) -> str:
+def _time_text(ns: int) -> str:
     return time.strftime("%H:%M:%S", time.gmtime(ns // 10**9)) + f".{ns // 10**6 % 1000:03d}Z"
