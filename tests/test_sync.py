@@ -125,8 +125,9 @@ def test_an_update_makes_the_new_value_of_the_old_one(store: Store) -> None:
     assert (row := store.get("updated", "n")) is not None and row.value == [[None]]
     with pytest.raises(ZeroDivisionError):
         store.update("updated", "n", lambda old: 1 / 0)
-    with pytest.raises(BadInput, match="updated/n returned None; nothing was written; return the new value"):
+    with pytest.raises(BadInput, match="updated/n") as refused:
         store.update("updated", "n", lambda old: old.append(1))
+    assert refused.value.remedy and store.get("updated", "n") == row
     with pytest.raises(BadInput):
         store.update("updated", "n", lambda old: store.update("updated", "n", str))
     assert store.get("updated", "n") == row
@@ -233,12 +234,13 @@ def test_settings_of_an_embedded_store(tmp_path: Path) -> None:
         db.put("t", "k", b"x" * 1000)
         with pytest.raises(TooLarge):
             db.put("t", "k", b"x" * 1100)
-    with pytest.raises(Unavailable, match="belongs to node 'n1'"), neumann.sync.open(data):
+    with pytest.raises(Unavailable, match="'n1'"), neumann.sync.open(data):
         pass
     with neumann.sync.open(data, node_id="n1") as db:
         assert db.get("t", "k") is not None
-    with pytest.raises(ConfigError, match="did you mean value_bytes_max"):
+    with pytest.raises(ConfigError) as unknown:
         neumann.sync.open(data, value_byte_max=1)
+    assert "value_bytes_max" in unknown.value.remedy
     with pytest.raises(ConfigError, match="value_bytes_max"):
         neumann.sync.open(data, value_bytes_max="many")
 

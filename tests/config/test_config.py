@@ -382,7 +382,7 @@ def test_the_names_of_kubernetes_do_no_harm() -> None:
     ],
 )
 def test_what_is_no_address(address: str) -> None:
-    with pytest.raises(BadInput, match="is not host:port"):
+    with pytest.raises(BadInput, match=re.escape(repr(address))):
         config.split_address(address)
 
 
@@ -424,8 +424,9 @@ def test_what_is_taken_must_go_with_what_stays() -> None:
     node = {"id": "n1", "admin_listen": "0.0.0.0:9090"}
     running = config.from_dict({"node": node, "security": {"token_file": "/token"}})
     given = config.from_dict({"node": {"id": "n1"}})
-    with pytest.raises(ConfigError, match="admin_listen"):
+    with pytest.raises(ConfigError) as refused:
         config.changes(running, given)
+    assert refused.value.detail["key"] == "[node] admin_listen"
 
 
 def test_an_embedded_store_has_no_default_ports() -> None:

@@ -123,8 +123,10 @@ def test_frames_that_do_not_continue_from_prev(change: dict[str, int]) -> None:
 
 
 def test_frames_where_none_belong() -> None:
-    with pytest.raises(BadInput, match="only an append"):
-        message.decode(message.encode(EXAMPLES["timeout_now"].value, FRAMES[0].data))
+    timeout_now = EXAMPLES["timeout_now"].value
+    assert message.decode(message.encode(timeout_now)) == timeout_now
+    with pytest.raises(BadInput):
+        message.decode(message.encode(timeout_now, FRAMES[0].data))
     with pytest.raises(Corrupt, match="frames of an append"):
         message.decode(message.encode(APPEND.value))
 

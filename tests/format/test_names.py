@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -55,5 +57,5 @@ def test_nearly_right_names_are_none(name: str) -> None:
 
 @given(text=st.text(max_size=20))
 def test_no_timeline(text: str) -> None:
-    with pytest.raises(BadInput, match="not a timeline"):
+    with pytest.raises(BadInput, match=re.escape(repr(text))):
         Timeline.parse(text)

@@ -203,7 +203,7 @@ def test_a_later_version_is_distinguished_from_corruption(name: str) -> None:
     older = resealed(encoded[:6] + b"00" + encoded[8:end])
     if name in SLOTS:
         later, older = (part.ljust(SLOT_BYTES, b"\0") * SLOT_COUNT for part in (later, older))
-    with pytest.raises(FormatTooNew, match="later release"):
+    with pytest.raises(FormatTooNew, match=WHERE):
         codec.decode(later, WHERE)
     with pytest.raises(Corrupt, match="never in use"):
         codec.decode(older, WHERE)

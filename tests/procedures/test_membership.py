@@ -154,7 +154,7 @@ def test_a_fourth_node_and_leadership_follow_the_operators_commands(cluster: Clu
         put(second, "after", 2)
         assert rows(third) == {f"k{n:02}": n for n in range(ROWS)} | {"after": 2}
         unknown = first.admin("member-remove", "n4")
-        assert unknown.code == 10 and "the members are n1, n2, n3" in unknown.err
+        assert unknown.code == 10 and "n1, n2, n3" in unknown.err
     finally:
         if fourth.is_running():
             fourth.stop()
