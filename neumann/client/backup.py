@@ -26,7 +26,7 @@ async def back_up(
     progress: Progress | None,
 ) -> BackupResult:
     """A cancelled backup leaves what a killed one does: files that the next backup reuses or removes.
-    `key_file` is None if there is none, and "" if the caller asked for clear text."""
+    `key_file` is None if there is none, and "" if the caller requested clear text."""
     location, bridge = resolve(path_text(repository)), Bridge()
     cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
 

@@ -253,7 +253,7 @@ class Attachment:
             _close_private(control)
 
     def _start_or_replace(self) -> Iterator[Any] | None:
-        """Like `_greet`, but start a node process if needed. None if that process died at once."""
+        """Like `_greet`, but start a node process if needed. None if that process died immediately."""
         if not self._claim.module:
             return self._wait_for_process()
         if not self._has_run:

@@ -18,7 +18,7 @@ once; every node and the archive then get an exact copy of its bytes. All intege
         48     - body          kind DATA: a MessagePack array (array32 header) of `entry_count`
                                commands, each the client's bytes untouched; else one special entry
 
-The header's CRC covers the body's CRC and the parent's chain value, so this one number identifies the whole
+The header's CRC covers the body's CRC and the parent's chain value, so this one number identifies the entire
 log up to this frame. If only the body is corrupt, the header still shows which entries it held. Between them
 the two CRCs cover every byte.
 """

@@ -52,7 +52,7 @@ class Compaction(NamedTuple):
 
 
 class Archiving(NamedTuple):
-    """What the log says about archiving: it is on since the first `archived` entry; how far it has come."""
+    """Archiving as the log records it: enabled since the first `archived` entry, and its progress."""
 
     on: bool = False
     through: int = 0

@@ -4,10 +4,10 @@ A peer message is a MessagePack array
 
     [cluster_id, counter, random, from_node, from_storage, kind, fields, status, frames]
 
-`frames` is a bin of whole frames; only Append has any. `status` (Status) is what a follower reports about
+`frames` is a bin of complete frames; only Append has any. `status` (Status) is what a follower reports about
 itself in its replies; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow) travel
 on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on that same
-connection, and an answer from anywhere else is not believed.
+connection, and a reply from anywhere else is not trusted.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from neumann.format.limits import UNCHECKED_ARRAY_MAX
 class VoteRequest(NamedTuple):
     """RequestVote, or its pre-vote form (raft paper 5.2, thesis 9.6).
 
-    `transfer`: the leader itself asked for this election, so even a voter that hears from the leader may
-    answer.
+    `transfer`: the leader itself requested this election, so even a voter that hears from the leader may
+    reply.
     """
 
     term: int
@@ -42,8 +42,8 @@ class VoteRequest(NamedTuple):
 class VoteReply(NamedTuple):
     """`term` is the voter's own; a granted pre-vote repeats the requested term.
 
-    `candidate` is the storage id whose request this answers. Two storages with one node id may stand in the
-    same term, and the newer connection gets the answers to both.
+    `candidate` is the storage id that sent the request. Two storages with one node id may stand in the
+    same term, and the newer connection gets the replies to both.
     """
 
     term: int
@@ -56,9 +56,9 @@ class Append(NamedTuple):
     """AppendEntries and heartbeat in one (raft paper figure 2).
 
     (prev_index, prev_term, prev_chain) must be the end of a frame in the receiver's log. With `last_index`
-    the leader's core says which frames to send (== prev_index: none). The replica attaches their bytes, and
+    the leader's core decides which frames to send (== prev_index: none). The replica attaches their bytes, and
     the receiver finds them in `frames`. `round` numbers the leader's heartbeat rounds, for ReadIndex and
-    check-quorum; the answer repeats it.
+    check-quorum; the reply repeats it.
     """
 
     term: int

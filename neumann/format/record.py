@@ -1,7 +1,7 @@
 """Small records on disk: a checksummed MessagePack array after a magic number, and files of two slots.
 
     offset bytes field
-         0     8 magic        says which record this is, and its version
+         0     8 magic        identifies the record and its version
          8     4 crc          CRC-32C of bytes 0..8 and 12..16+length
         12     4 length       of the payload
         16     - payload      a MessagePack array
@@ -10,7 +10,7 @@ The checksum covers the magic too, so a reader can tell a later version from a c
 have the same offsets in every version. A record fills its file.
 
 A **two-slot** file holds two records, each padded with zeros to SLOT_BYTES. The writer writes and syncs them
-in turn. At start it makes them equal before it answers anything. The readable slot with the higher sequence
+in turn. At start it makes them equal before it sends any reply. The readable slot with the higher sequence
 counts; the sequence is the first element of the payload.
 """
 

@@ -1,7 +1,7 @@
 """MessagePack-RPC framing on port 7878, for clients and peers alike.
 
     request       [0, id, method, params]
-    answer        [1, id, error, result]       error is nil or [code, text, detail]
+    response      [1, id, error, result]       error is nil or [code, text, detail]
     notification  [2, method, params]          peers only: ["raft", [peer message]]
 
 Messages follow each other without a separator. The size limit applies before anything is decoded.

@@ -1,6 +1,6 @@
 """Special entries: what a leader tells the log itself. Each is alone in its frame.
 
-The frame's kind says which entry it is; the body is one MessagePack array of the fields below, in order. An
+The frame's kind identifies the entry; the body is one MessagePack array of the fields below, in order. An
 entry that can't be decoded changes nothing, on any node (R3): `decode` then returns None.
 """
 
