@@ -93,8 +93,8 @@ def test_a_scan_with_a_limit_goes_on_behind_a_page_that_its_bytes_ended(store: S
     """A page ends after a few megabytes, so it may have fewer rows than were asked for."""
     for n in range(12):
         store.put("large", f"{n:02}", f"{n:02}" + "x" * 1_000_000)
-    found = [row.value for row in store.scan("large", limit=11)]
-    assert [value[:2] for value in found] == [f"{n:02}" for n in range(11)]
+    values = [row.value for row in store.scan("large", limit=11)]
+    assert [value[:2] for value in values] == [f"{n:02}" for n in range(11)]
 
 
 def test_every_bound_of_a_scan_counts(store: Store) -> None:

@@ -56,7 +56,7 @@ class Append(NamedTuple):
     """AppendEntries and heartbeat in one (raft paper figure 2).
 
     (prev_index, prev_term, prev_chain) must be the end of a frame in the receiver's log. With `last_index`
-    the leader's core decides which frames to send (== prev_index: none). The replica attaches their bytes, and
+    the leader's core picks which frames to send (== prev_index: none). The replica attaches their bytes, and
     the receiver finds them in `frames`. `round` numbers the leader's heartbeat rounds, for ReadIndex and
     check-quorum; the reply repeats it.
     """

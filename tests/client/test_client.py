@@ -48,7 +48,7 @@ class Peer(asyncio.Protocol):
     """A connection to the leader of a cluster of one; the test chooses its responses."""
 
     def __init__(self, respond: Responder, open_ones: set[Peer], sent: list[tuple[int, int]]) -> None:
-        self._respond = respond
+        self._responder = respond
         self._sent = sent
         self._open_ones = open_ones
         self._unpacker = rpc.new_unpacker()
@@ -78,7 +78,7 @@ class Peer(asyncio.Protocol):
             self._tasks.add(asyncio.create_task(self._respond(call_id, method)))
 
     async def _respond(self, call_id: int, method: str) -> None:
-        response = HELLO if method == "hello" else self._respond(method)
+        response = HELLO if method == "hello" else self._responder(method)
         if isinstance(response, asyncio.Future):
             response = await response
         if response is HANG_UP:
@@ -91,7 +91,7 @@ class Peer(asyncio.Protocol):
 
 
 def writes(*responses: Any) -> Responder:
-    """Opens sessions, and gives these answers to writes, one after the other."""
+    """Opens sessions, and gives these responses to writes, one after the other."""
     left = iter(responses)
     return lambda method: SESSION if method == "open" else next(left)
 

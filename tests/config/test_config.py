@@ -16,19 +16,19 @@ NODE = '[node]\nid = "n1"\n'
 
 
 def test_defaults_are_those_of_the_interface() -> None:
-    found = config.load(NODE)
-    assert found.node.data_dir == "/var/lib/neumann"
-    assert (found.node.listen, found.node.admin_listen) == ("127.0.0.1:7878", "127.0.0.1:9090")
-    assert found.node.advertise == found.node.listen
-    assert found.wal.segment_bytes_max == 64 * 1024 * 1024
-    assert found.wal.archive_timeout == 60
-    assert found.snapshot.interval_entries == 10_000
-    assert found.store.block_bytes == 32 * 1024
-    assert found == Config(node=NodeConfig(id="n1"))
+    loaded = config.load(NODE)
+    assert loaded.node.data_dir == "/var/lib/neumann"
+    assert (loaded.node.listen, loaded.node.admin_listen) == ("127.0.0.1:7878", "127.0.0.1:9090")
+    assert loaded.node.advertise == loaded.node.listen
+    assert loaded.wal.segment_bytes_max == 64 * 1024 * 1024
+    assert loaded.wal.archive_timeout == 60
+    assert loaded.snapshot.interval_entries == 10_000
+    assert loaded.store.block_bytes == 32 * 1024
+    assert loaded == Config(node=NodeConfig(id="n1"))
 
 
 def test_a_key_of_each_type() -> None:
-    found = config.load(
+    loaded = config.load(
         NODE
         + """
         peers = ["n1=127.0.0.1:7878", "n2=[::1]:7879"]
@@ -44,16 +44,16 @@ def test_a_key_of_each_type() -> None:
         cache_bytes_max = 4096
         """
     )
-    assert found.node.peers == {"n1": "127.0.0.1:7878", "n2": "[::1]:7879"}
-    assert found.node.others == {"n2": "[::1]:7879"}
-    assert (found.raft.auto_promote, found.raft.heartbeat_ms) == (False, 50)
-    assert found.wal == WalConfig(
+    assert loaded.node.peers == {"n1": "127.0.0.1:7878", "n2": "[::1]:7879"}
+    assert loaded.node.others == {"n2": "[::1]:7879"}
+    assert (loaded.raft.auto_promote, loaded.raft.heartbeat_ms) == (False, 50)
+    assert loaded.wal == WalConfig(
         segment_bytes_max=1024 * 1024,
         retain_entries=0,
         archive_command="cp %p /mnt/%f # 100%%",
         archive_timeout=0.5,
     )
-    assert found.store.cache_bytes_max == 4096
+    assert loaded.store.cache_bytes_max == 4096
 
 
 @pytest.mark.parametrize(
@@ -98,31 +98,31 @@ def test_environment_then_command_line_win() -> None:
         "PATH": "/bin",
     }
     overrides = {"node.listen": "127.0.0.1:2", "node.data_dir": None}
-    found = config.load(NODE, "config.toml", environ, overrides)
-    assert (found.node.id, found.node.listen, found.node.data_dir) == (
+    loaded = config.load(NODE, "config.toml", environ, overrides)
+    assert (loaded.node.id, loaded.node.listen, loaded.node.data_dir) == (
         "n2",
         "127.0.0.1:2",
         "/var/lib/neumann",
     )
-    assert found.node.peers == {"n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
-    assert found.raft == RaftConfig(heartbeat_ms=20, auto_promote=False)
-    assert (found.wal.archive_timeout, found.wal.segment_bytes_max) == (1.5, 2 << 20)
+    assert loaded.node.peers == {"n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
+    assert loaded.raft == RaftConfig(heartbeat_ms=20, auto_promote=False)
+    assert (loaded.wal.archive_timeout, loaded.wal.segment_bytes_max) == (1.5, 2 << 20)
 
 
 def test_protect_is_the_repository_of_the_commands_too() -> None:
-    found = config.load(NODE + "[backup]\nprotect = '/backups'\nbackup_every = '12h'").backup
-    assert (found.repo, found.backup_every) == ("/backups", 43_200)
+    loaded = config.load(NODE + "[backup]\nprotect = '/backups'\nbackup_every = '12h'").backup
+    assert (loaded.repo, loaded.backup_every) == ("/backups", 43_200)
     assert config.load(NODE + "[backup]\nprotect = '/backups'\nrepo = 'copy:'").backup.repo == "copy:"
 
 
 def test_the_own_entry_of_peers_is_what_others_dial() -> None:
-    found = config.from_dict(
+    loaded = config.from_dict(
         {
             "node": {"id": "n1", "listen": "0.0.0.0:7878", "peers": ["n1=10.0.0.1:7878", "n2=10.0.0.2:7878"]},
             "security": {"insecure": True},
         }
     )
-    assert found.node.advertise == "10.0.0.1:7878"
+    assert loaded.node.advertise == "10.0.0.1:7878"
 
 
 # Each line: what is added to NODE, then what the one line of the error must hold.
@@ -396,8 +396,8 @@ def test_upper_bounds_are_those_of_the_format() -> None:
 
 
 def test_default_limits_are_those_of_a_command() -> None:
-    found, own = config.LimitsConfig(), command.Limits()
-    assert (found.key_bytes_max, found.value_bytes_max, found.batch_rows_max) == own
+    limit_keys, own = config.LimitsConfig(), command.Limits()
+    assert (limit_keys.key_bytes_max, limit_keys.value_bytes_max, limit_keys.batch_rows_max) == own
 
 
 def test_every_key_is_described() -> None:
@@ -412,10 +412,10 @@ def test_every_key_is_described() -> None:
 def test_what_is_taken_and_what_waits() -> None:
     running = config.from_dict({"node": {"id": "n1"}})
     given = config.from_dict({"node": {"id": "n1", "peers": ["n2=h2:7878"]}, "wal": {"archive_timeout": 5}})
-    found = config.changes(running, given)
-    assert found.config == replace(running, wal=given.wal)
-    assert [(c.key, c.running, c.given) for c in found.taken] == [("[wal] archive_timeout", 60.0, 5.0)]
-    assert [c.key for c in found.waiting] == ["[node] peers"]
+    changes = config.changes(running, given)
+    assert changes.config == replace(running, wal=given.wal)
+    assert [(c.key, c.running, c.given) for c in changes.taken] == [("[wal] archive_timeout", 60.0, 5.0)]
+    assert [c.key for c in changes.waiting] == ["[node] peers"]
     assert config.changes(running, running) == (running, (), ())
 
 

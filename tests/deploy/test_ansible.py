@@ -36,9 +36,9 @@ def rendered(node: str, **changed: str) -> str:
 
 @pytest.mark.parametrize("node", NODES)
 def test_each_node_gets_a_configuration_that_a_start_takes(node: str) -> None:
-    found = config.load(rendered(node), "config.toml", {}, {})
-    assert found.node.id == node and len(found.node.others) == 2
-    assert found.node.advertise == found.node.peers[node]
+    loaded = config.load(rendered(node), "config.toml", {}, {})
+    assert loaded.node.id == node and len(loaded.node.others) == 2
+    assert loaded.node.advertise == loaded.node.peers[node]
 
 
 def test_it_is_the_configuration_of_the_guide_without_tls_and_encryption() -> None:
@@ -52,10 +52,10 @@ def test_it_is_the_configuration_of_the_guide_without_tls_and_encryption() -> No
 
 def test_with_a_token_it_may_be_reached_from_elsewhere() -> None:
     text = rendered("n2", neumann_admin_listen="0.0.0.0:9090", neumann_token_file="token")
-    found = config.load(text, "config.toml", {}, {})
-    assert found.security.token_file == "/etc/neumann/token"
+    loaded = config.load(text, "config.toml", {}, {})
+    assert loaded.security.token_file == "/etc/neumann/token"
     copied = (ANSIBLE / "tasks/configure.yml").read_text()
-    assert f"dest: {found.security.token_file}" in copied
+    assert f"dest: {loaded.security.token_file}" in copied
 
 
 def test_what_the_playbook_names_is_there() -> None:

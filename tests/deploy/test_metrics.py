@@ -73,7 +73,7 @@ async def test_every_metric_is_one_that_a_node_has(tmp_path: Path) -> None:
         await node.admin.run("stats")
         page = metrics_text(node.gauges() | Access().gauges(), HttpCounters()).decode()
     families = list(text_string_to_metric_families(page))
-    shown = {family.name + "_total" * (family.type == "counter") for family in families}
+    shown = {family.name + ("_total" if family.type == "counter" else "") for family in families}
     shown |= {f"{family.name}_bucket" for family in families if family.type == "histogram"}
     wanted = {metric for _, expr, _ in expressions() for metric, _ in _SELECTOR.findall(expr)}
     assert len(wanted) > 40

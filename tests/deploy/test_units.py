@@ -41,12 +41,12 @@ PERIODIC = {"drill", "offsite"}
 
 def keys_of(name: str) -> dict[str, list[str]]:
     """Every key of a unit with its values; sections do not matter here, as no key is in two."""
-    found: dict[str, list[str]] = defaultdict(list)
+    settings: dict[str, list[str]] = defaultdict(list)
     for line in (DEPLOY / "systemd" / name).read_text().splitlines():
         if line and not line.startswith(("#", "[")):
             key, _, value = line.partition("=")
-            found[key].append(value)
-    return found
+            settings[key].append(value)
+    return settings
 
 
 def codes_of(*classes: type[NeumannError]) -> set[str]:

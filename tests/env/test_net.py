@@ -95,10 +95,12 @@ async def test_each_address_of_a_name_is_dialled(net: RealNet, monkeypatch: pyte
     IPv4, was never reached, although every client reached it."""
     async with server() as (address, _):
         host, port = address.split(":")
-        found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (at, int(port))) for at in ("127.0.0.2", host)]
+        resolved = [
+            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (at, int(port))) for at in ("127.0.0.2", host)
+        ]
 
         async def look_up(*_: object, **__: object) -> list[object]:
-            return list(found)
+            return list(resolved)
 
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
         assert await net.call(f"peer.example:{port}", "echo", [1], 5.0) == (1,)

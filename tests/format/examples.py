@@ -170,7 +170,7 @@ def _frame_parts(one: Frame) -> tuple[tuple[int, str], ...]:
 def _record(value: Any, encode: Callable[[Any], bytes], decode: Callable[[bytes, str], Any]) -> Example:
     data = encode(value)
     parts = (*RECORD_PARTS, (len(data) - 16, "payload"))
-    return Example(value, data, lambda found: decode(found, "page"), encode, parts)
+    return Example(value, data, lambda raw: decode(raw, "page"), encode, parts)
 
 
 def _slot(
@@ -178,8 +178,8 @@ def _slot(
 ) -> Example:
     """The record in a slot, without the zeros after it. The example's value is (sequence, value)."""
 
-    def read(found: bytes) -> tuple[int, Any]:
-        return decode(found.ljust(record.SLOT_BYTES, b"\0") * record.SLOT_COUNT, "page")
+    def read(raw: bytes) -> tuple[int, Any]:
+        return decode(raw.ljust(record.SLOT_BYTES, b"\0") * record.SLOT_COUNT, "page")
 
     def write(numbered: tuple[int, Any]) -> bytes:
         padded = encode(*numbered)
@@ -192,15 +192,15 @@ def _slot(
 def _packed(value: Any) -> Example:
     data = rpc.pack(value)
     return Example(
-        value, data, lambda found: msgpack.unpackb(found, use_list=False), rpc.pack, ((len(data), ""),)
+        value, data, lambda raw: msgpack.unpackb(raw, use_list=False), rpc.pack, ((len(data), ""),)
     )
 
 
 def _special(value: Special) -> Example:
     kind, body = special.encode(value)
 
-    def read(found: bytes) -> Special | None:
-        return special.decode(frame.encode(kind, 1, 1, 1, 0, [found]))
+    def read(raw: bytes) -> Special | None:
+        return special.decode(frame.encode(kind, 1, 1, 1, 0, [raw]))
 
     return Example(value, body, read, lambda known: special.encode(known)[1], ((len(body), f"kind {kind}"),))
 
@@ -268,7 +268,7 @@ def _examples() -> dict[str, Example]:
         name: Example(
             msgpack.unpackb(data, use_list=False),
             data,
-            lambda found: command.check(found, command.Limits()),
+            lambda raw: command.check(raw, command.Limits()),
             rpc.pack,
             ((len(data), ""),),
         )
@@ -304,7 +304,7 @@ def _examples() -> dict[str, Example]:
         "content": Example(
             (ROWS.keys[1], ROWS.values[1], ROWS.revisions[1]),
             table.content_bytes(ROWS.cut(1, 2)),
-            lambda found: msgpack.unpackb(found, use_list=False),
+            lambda raw: msgpack.unpackb(raw, use_list=False),
             rpc.pack,
             ((len(table.content_bytes(ROWS.cut(1, 2))), ""),),
         ),

@@ -195,8 +195,8 @@ def test_half_of_a_surrogate_pair(name: str) -> None:
 @settings(deadline=None, max_examples=60)
 @given(body=strategies.rubbish)
 def test_the_body_of_a_frame_is_decoded_or_none(body: bytes) -> None:
-    found = command.decode_body(body)
-    assert found is None or msgpack.unpackb(body, use_list=False, strict_map_key=False) == found
+    decoded = command.decode_body(body)
+    assert decoded is None or msgpack.unpackb(body, use_list=False, strict_map_key=False) == decoded
 
 
 def test_a_command_is_put_into_a_session() -> None:

@@ -140,8 +140,8 @@ def test_a_special_entry_there_and_back(entry: special.Special) -> None:
 def test_a_body_that_is_no_special_entry_decodes_to_none(kind: Kind, body: bytes) -> None:
     """Such an entry may be committed, so it must change nothing and raise nothing on any node."""
     if kind is not Kind.DATA:
-        found = special.decode(frame.encode(kind, 1, 1, 1, 0, [body]))
-        assert found is None or type(found).__name__.upper() == kind.name
+        decoded = special.decode(frame.encode(kind, 1, 1, 1, 0, [body]))
+        assert decoded is None or type(decoded).__name__.upper() == kind.name
 
 
 def test_a_marker_that_does_not_say_how_true_its_time_is_has_the_bytes_of_level_1() -> None:

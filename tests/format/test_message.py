@@ -24,13 +24,15 @@ MESSAGES = [EXAMPLES[name] for name in _KINDS]
 def decoded(data: bytes) -> Envelope | None:
     """The message, or None if it is refused; nothing else may happen."""
     try:
-        found = message.decode(data)
+        envelope = message.decode(data)
     except NeumannError as error:
         assert isinstance(error, BadInput | Corrupt)
         assert len(str(error)) < 400
         return None
-    assert message.encode(found, _frames(found)) == message.encode(message.decode(data), _frames(found))
-    return found
+    assert message.encode(envelope, _frames(envelope)) == message.encode(
+        message.decode(data), _frames(envelope)
+    )
+    return envelope
 
 
 def _frames(envelope: Envelope) -> bytes:
@@ -60,9 +62,9 @@ def test_every_flipped_bit(example: Any) -> None:
         for bit in range(8):
             changed = bytearray(example.data)
             changed[offset] ^= 1 << bit
-            found = decoded(bytes(changed))
-            if found is not None and isinstance(found.message, Append):
-                assert found.message.frames == example.value.message.frames
+            envelope = decoded(bytes(changed))
+            if envelope is not None and isinstance(envelope.message, Append):
+                assert envelope.message.frames == example.value.message.frames
 
 
 @pytest.mark.parametrize("example", MESSAGES, ids=_KINDS)
@@ -92,11 +94,11 @@ def test_a_field_of_anything_else(data: st.DataObject) -> None:
     else:
         was = fields[position]
         new = fields[position] = data.draw(strategies.plain)
-    found = decoded(packed(fields))
+    envelope = decoded(packed(fields))
     if type(new) is not type(was):
-        assert found is None or (position == 7 and new is None)
+        assert envelope is None or (position == 7 and new is None)
     if type(new) is int and new < 0:
-        assert found is None
+        assert envelope is None
 
 
 @pytest.mark.parametrize("depth", [400, 1000, 5000])
@@ -140,9 +142,9 @@ def test_errors_there_and_back(code: str) -> None:
     unpacker = rpc.new_unpacker()
     unpacker.feed(rpc.pack(rpc.error_to_wire(error)))
     (plain,) = unpacker
-    found = rpc.error_from_wire(plain)
-    assert type(found) is type(error)
-    assert (found.message, found.remedy, found.detail) == (error.message, error.remedy, error.detail)
+    restored = rpc.error_from_wire(plain)
+    assert type(restored) is type(error)
+    assert (restored.message, restored.remedy, restored.detail) == (error.message, error.remedy, error.detail)
 
 
 @settings(deadline=None, max_examples=60)
@@ -168,11 +170,11 @@ def test_an_error_that_is_nested_deeply(depth: int) -> None:
 @given(sent=st.lists(strategies.plain, max_size=4), cut=st.integers(1, 9))
 def test_a_stream_in_pieces(sent: list[Any], cut: int) -> None:
     data = b"".join(map(rpc.pack, sent))
-    unpacker, found = rpc.new_unpacker(), []
+    unpacker, messages = rpc.new_unpacker(), []
     for start in range(0, len(data), cut):
         unpacker.feed(data[start : start + cut])
-        found += list(unpacker)
-    assert list(map(packed, found)) == list(map(packed, sent))
+        messages += list(unpacker)
+    assert list(map(packed, messages)) == list(map(packed, sent))
 
 
 def test_a_stream_has_a_limit() -> None:

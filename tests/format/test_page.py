@@ -22,7 +22,7 @@ from neumann.format.frame import Kind
 from neumann.format.ids import LogPoint
 from neumann.format.node_files import SyncMark, Vote
 from neumann.format.special import Marker
-from tests.format import page, stranger
+from tests.format import independent_reader, page
 from tests.format.examples import (
     EXAMPLES,
     FRAME_PARTS,
@@ -66,11 +66,11 @@ def test_every_example_of_the_page_is_tested() -> None:
 def test_the_examples_belong_together() -> None:
     """Check what the page says about the links between files, in its own bytes."""
     data = page.bytes_of(BLOCKS["hex", "segment"])
-    found = stranger.Segment(data)
-    assert found.previous_chain == HISTORY.base.chain
+    reader = independent_reader.Segment(data)
+    assert reader.previous_chain == HISTORY.base.chain
     assert data[64 + 49 :].startswith(page.bytes_of(BLOCKS["hex", "frame"]))
     assert MANIFEST.point == FRAMES[-1].header.end
-    assert TABLE_REF.digest == checksum.digest(stranger_content(page.bytes_of(BLOCKS["hex", "table"])))
+    assert TABLE_REF.digest == checksum.digest(independent_content(page.bytes_of(BLOCKS["hex", "table"])))
     payload = page.bytes_of(BLOCKS["hex", "history"])[16:]
     first = msgpack.unpackb(payload, use_list=False)[1][0]
     assert crc32c(msgpack.packb(first)) == HISTORY.base.chain
@@ -80,7 +80,7 @@ def test_the_examples_belong_together() -> None:
     )
 
 
-def stranger_content(data: bytes) -> bytes:
+def independent_content(data: bytes) -> bytes:
     """The content of the example's only block, read as the page describes it."""
     raw_bytes, stored_bytes = struct.unpack_from("<II", data, 12)
     content: bytes = lz4.block.decompress(data[20 : 20 + stored_bytes], uncompressed_size=raw_bytes)
@@ -98,9 +98,9 @@ def offsets(text: str) -> list[tuple[int, str, str]]:
 
 
 def offset_table(name: str) -> str:
-    found = re.search(rf"^```text offsets {name}\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
-    assert found is not None
-    return found[1]
+    match = re.search(rf"^```text offsets {name}\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
+    assert match is not None
+    return match[1]
 
 
 @pytest.mark.parametrize(
@@ -191,9 +191,9 @@ def test_fields_of_peer_messages() -> None:
 
 def bracketed(title: str) -> list[tuple[str, type]]:
     """The first `[...]` of a section."""
-    found = re.search(r"`\[(.*?)\]`", section(title), re.DOTALL)
-    assert found is not None
-    return named(found[1])
+    match = re.search(r"`\[(.*?)\]`", section(title), re.DOTALL)
+    assert match is not None
+    return named(match[1])
 
 
 @pytest.mark.parametrize(("title", "cls"), [("Vote", Vote), ("Sync mark", SyncMark)])
@@ -209,7 +209,7 @@ def test_fields_of_a_marker_and_a_point() -> None:
 
 
 def test_numbers_in_the_prose() -> None:
-    assert crc32c(b"123456789") == stranger.crc32c(b"123456789") == 0xE3069283
+    assert crc32c(b"123456789") == independent_reader.crc32c(b"123456789") == 0xE3069283
     assert "The version is 1." in section("Frame") and frame.FRAME_VERSION == 1
     assert "The version is 1." in section("Segment") and segment.SEGMENT_VERSION == 1
     assert "NEUWAL" in section("Segment") and segment.SEGMENT_MAGIC == b"NEUWAL\x00\x01"

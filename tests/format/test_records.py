@@ -185,11 +185,11 @@ def test_a_field_of_another_type_is_corruption(name: str, data: st.DataObject) -
     if name in SLOTS:
         forged = forged.ljust(SLOT_BYTES, b"\0") * SLOT_COUNT
     try:
-        found = codec.decode(forged, WHERE)
+        decoded = codec.decode(forged, WHERE)
     except Corrupt as error:
         assert WHERE in error.message
     else:
-        assert strategies.packed(fields) in codec.encode(found), (
+        assert strategies.packed(fields) in codec.encode(decoded), (
             "another value of another type, and a right one"
         )
 

@@ -25,7 +25,7 @@ rows = st.lists(
     st.tuples(strategies.text, st.none() | st.binary(max_size=9), strategies.u64, strategies.u64),
     min_size=1,
     max_size=9,
-).map(lambda found: Columns(*zip(*found, strict=True)))
+).map(lambda row_list: Columns(*zip(*row_list, strict=True)))
 
 
 @settings(deadline=None, max_examples=40)
@@ -113,11 +113,11 @@ def test_a_later_version_is_distinguished_from_corruption() -> None:
 @example(content=b"\x94\x91\x01\x91\x00\x91\x00\x92\x00\x00")
 def test_no_rows_under_a_good_checksum(content: bytes) -> None:
     try:
-        found = table.decode_rows(table.decode_content(table.encode_block(content), WHERE), WHERE)
+        decoded = table.decode_rows(table.decode_content(table.encode_block(content), WHERE), WHERE)
     except Corrupt as error:
         assert WHERE in error.message
     else:
-        assert len({len(column) for column in found}) == 1, "four columns all the same"
+        assert len({len(column) for column in decoded}) == 1, "four columns all the same"
 
 
 @settings(deadline=None, max_examples=60)
@@ -129,11 +129,11 @@ def test_no_rows_under_a_good_checksum(content: bytes) -> None:
 def test_no_index_under_a_good_checksum(content: bytes) -> None:
     footer = Footer(len(content), crc32c(content), 0, 0, 0, bytes(32))
     try:
-        found = table.decode_index(content, footer, WHERE)
+        decoded = table.decode_index(content, footer, WHERE)
     except Corrupt as error:
         assert WHERE in error.message
     else:
-        assert {*map(type, found.first_keys)} == {str}, "an index all the same"
+        assert {*map(type, decoded.first_keys)} == {str}, "an index all the same"
 
 
 def test_each_fingerprint_is_one_character_at_the_position_of_its_row():

@@ -83,9 +83,9 @@ def test_disks_after_failover_and_restart(cluster: Cluster) -> None:
     load(cluster.contact, 3)
     # This seals what follows the newest published snapshot, so that there is a sealed segment to compare.
     leader.must_admin("restore-point", "compared", "--no-wait")
-    found = compare_disks(cluster)
-    assert found.tables < 3 * ROWS // 60, "tables were merged"
-    assert found.tables > 1 and found.snapshots >= 1 and found.segments >= 1
+    comparison = compare_disks(cluster)
+    assert comparison.tables < 3 * ROWS // 60, "tables were merged"
+    assert comparison.tables > 1 and comparison.snapshots >= 1 and comparison.segments >= 1
     cluster.stop()
     cluster.start("--bootstrap")
     assert compare_disks(cluster).segments >= 1
@@ -125,6 +125,6 @@ def test_disks_after_installs(cluster: Cluster) -> None:
     wiped.start("--bootstrap")
     cluster.wait_serving()
     load(cluster.contact, 4)
-    found = compare_disks(cluster)
-    assert found.tables < 4 * ROWS // 60, "tables were merged"
-    assert found.tables > 1 and found.snapshots >= 1 and found.segments >= 1
+    comparison = compare_disks(cluster)
+    assert comparison.tables < 4 * ROWS // 60, "tables were merged"
+    assert comparison.tables > 1 and comparison.snapshots >= 1 and comparison.segments >= 1

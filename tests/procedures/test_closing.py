@@ -147,9 +147,9 @@ def check_secrets(cluster: Cluster, root: Path, tokens: list[str]) -> None:
     secrets = [*tokens, *keys]
     assert len(secrets) == 6
     directories = [root / "backups", root / "away", *(member.data for member in cluster.members)]
-    found = [path for directory in directories for path in directory.rglob("*") if path.is_file()]
-    found += [member.log for member in cluster.members] + list(Path("/proc").glob("[0-9]*/cmdline"))
-    for path in found:
+    files = [path for directory in directories for path in directory.rglob("*") if path.is_file()]
+    files += [member.log for member in cluster.members] + list(Path("/proc").glob("[0-9]*/cmdline"))
+    for path in files:
         data = read(path)
         assert not [path for secret in secrets if secret.encode() in data]
     here: dict[str, Any] = {"NEUMANN_CONFIG": str(cluster["n1"].config)}

@@ -81,8 +81,8 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
     assert len(acknowledged) > before_restart > 0
 
     for member in cluster.members:
-        found = {row["key"]: row["revision"] for row in scan(member, "load")}
-        assert acknowledged.items() <= found.items()
+        revisions = {row["key"]: row["revision"] for row in scan(member, "load")}
+        assert acknowledged.items() <= revisions.items()
     compare_disks(cluster)
 
 

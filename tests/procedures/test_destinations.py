@@ -129,7 +129,7 @@ def look(node: Member, location: str) -> None:
     assert listed["wrong"] == [] and listed["restore_points"] and listed["windows"][0]["last_index"] > ROWS
     verified = json.loads(node.must_admin("wal-verify", "--repo", location, "--format", "json"))
     assert verified["checked_files"] >= 1 and verified["log"] == listed["log"]
-    found = json.loads(node.must_admin("wal-search", "--key", "last", "--format", "json"))
-    assert [entry["key"] for entry in found["entries"]] == ["last"]
+    matches = json.loads(node.must_admin("wal-search", "--key", "last", "--format", "json"))
+    assert [entry["key"] for entry in matches["entries"]] == ["last"]
     at = json.loads(node.must_admin("snapshot-list", "--dir", f"{location}/snapshots", "--format", "json"))
     assert at["snapshots"] and all(one["complete"] for one in at["snapshots"])

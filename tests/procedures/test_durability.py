@@ -53,10 +53,10 @@ class Trace:
             for line in path.read_text(errors="replace").splitlines()
         ]
         return [
-            Call(found["call"], found["arguments"], begin, begin + float(found["took"]))
-            for found in map(LINE.match, lines)
-            if found is not None and int(found["result"]) >= 0
-            for begin in [float(found["begin"])]
+            Call(match["call"], match["arguments"], begin, begin + float(match["took"]))
+            for match in map(LINE.match, lines)
+            if match is not None and int(match["result"]) >= 0
+            for begin in [float(match["begin"])]
         ]
 
 

@@ -72,8 +72,8 @@ def test_the_queue_does_each_job_once(tmp_path: Path) -> None:
                     node.kill()
                     node.start("--bootstrap")
             wait_until_done(node)
-    found = [json.loads(line)["mail to"] for line in (tmp_path / "done").read_text().splitlines()]
-    assert sorted(found) == sorted(f'"{number}" \\' for number in range(JOBS))
+    recipients = [json.loads(line)["mail to"] for line in (tmp_path / "done").read_text().splitlines()]
+    assert sorted(recipients) == sorted(f'"{number}" \\' for number in range(JOBS))
 
 
 @contextlib.contextmanager

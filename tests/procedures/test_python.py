@@ -97,8 +97,8 @@ async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
         assert all(row is not None and row.value == 1 for row in rows)
         revisions = dict(enumerate(await asyncio.gather(*waiting)))
         assert await db.put("followed", "after", 1) > 0
-        found = {row.key: row.revision async for row in db.scan("followed", prefix="k")}
-        assert found == {f"k{n}": revision for n, revision in revisions.items()}
+        scanned = {row.key: row.revision async for row in db.scan("followed", prefix="k")}
+        assert scanned == {f"k{n}": revision for n, revision in revisions.items()}
     leader.start("--bootstrap")
     cluster.wait_serving()
 

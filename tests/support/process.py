@@ -105,11 +105,11 @@ def own_children() -> set[int]:
 
 
 def _tree(pid: int) -> list[int]:
-    found = [pid]
-    for parent in found:
+    pids = [pid]
+    for parent in pids:
         for children in Path(f"/proc/{parent}/task").glob("*/children"):
-            found += [int(child) for child in _read(children).split()]
-    return found
+            pids += [int(child) for child in _read(children).split()]
+    return pids
 
 
 def _own_seconds(pid: int) -> float:

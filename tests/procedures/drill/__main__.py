@@ -26,7 +26,7 @@ from tests.procedures.drill import (
     rows,
     snapshot,
 )
-from tests.procedures.drill.stage import Row, Stage, Wrong
+from tests.procedures.drill.stage import DrillFailed, Row, Stage
 from tests.support.cluster import CommandFailed
 from tests.support.process import StartFailed
 
@@ -42,7 +42,7 @@ PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "rows": rows.run,
     "encrypted": encrypted.run,
 }
-FAILURES = (Wrong, CommandFailed, StartFailed, NeumannError, OSError, subprocess.TimeoutExpired)
+FAILURES = (DrillFailed, CommandFailed, StartFailed, NeumannError, OSError, subprocess.TimeoutExpired)
 """The errors with which a procedure may end; any other is a mistake of the drill itself."""
 
 

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.procedures.drill.stage import ARCHIVE_TIMEOUT_S, Row, Stage, Wrong
+from tests.procedures.drill.stage import ARCHIVE_TIMEOUT_S, DrillFailed, Row, Stage
 from tests.support.cluster import BIN, copy, must
 from tests.support.cluster import run as run_command
 
@@ -15,14 +15,14 @@ _COPY_ATTEMPTS = 20
 
 
 def listed(directory: Path) -> dict[str, Any]:
-    """The output of `wal-list` for an archive. Wrong names the gap if it has one. It asks no node: the
+    """The output of `wal-list` for an archive. DrillFailed names the gap if it has one. It asks no node: the
     cluster may have archived more since the copy."""
     ended = run_command([BIN / "neumann-admin", "wal-list", "--wal-dir", directory, "--format", "json"])
     if ended.code:
-        raise Wrong(f"wal-list ended with {ended.code}: {ended.err.strip()}")
+        raise DrillFailed(f"wal-list ended with {ended.code}: {ended.err.strip()}")
     catalog: dict[str, Any] = json.loads(ended.out)
     if catalog["wrong"]:
-        raise Wrong(f"the archive has a gap or a damaged file: {'; '.join(catalog['wrong'])}")
+        raise DrillFailed(f"the archive has a gap or a damaged file: {'; '.join(catalog['wrong'])}")
     return catalog
 
 
@@ -33,7 +33,7 @@ def check_end(stage: Stage) -> None:
         return
     last_file = stage.cluster.leader().status()["archive"]["last_file"]
     if last_file and not (stage.current_archive / last_file).exists():
-        raise Wrong(f"the archive has a gap at its end: {last_file} was archived, says the leader")
+        raise DrillFailed(f"the archive has a gap at its end: {last_file} was archived, says the leader")
 
 
 def run(stage: Stage, row: Row) -> None:
@@ -46,7 +46,7 @@ def run(stage: Stage, row: Row) -> None:
     end = max(window["last_index"] for window in catalog["windows"])
     if end < claimed:
         gap = f"entries {end + 1}..{claimed} are missing at its end"
-        raise Wrong(f"the archive has a gap: {gap}, though the leader said that they were archived")
+        raise DrillFailed(f"the archive has a gap: {gap}, though the leader said that they were archived")
     with stage.alone("archive") as machine:
         node = machine.members[0]
         with stage.restoring(row):
@@ -54,7 +54,9 @@ def run(stage: Stage, row: Row) -> None:
             report = json.loads(node.must_admin("wal-replay", *words, "--format", "json"))["restored"]
             machine.start()
         if report["index"] < claimed:
-            raise Wrong(f"archived through {claimed}, said the leader; the replay reached {report['index']}")
+            raise DrillFailed(
+                f"archived through {claimed}, said the leader; the replay reached {report['index']}"
+            )
         stage.check(row, stage.record.state(through=report["index"]), machine.members, lost)
 
 
@@ -67,4 +69,4 @@ def _copy(stage: Stage) -> Path:
         copy(stage.archive, rescued)
         if must(["ls", "-l", "--full-time", stage.archive]) == before:
             return rescued
-    raise Wrong("the archive never stood still for the time of a copy")
+    raise DrillFailed("the archive never stood still for the time of a copy")

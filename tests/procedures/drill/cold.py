@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from tests.procedures.drill.stage import Backup, Row, Stage, Wrong
+from tests.procedures.drill.stage import Backup, DrillFailed, Row, Stage
 from tests.support.cluster import must
 
 _WHILE_PAUSED_S = 0.5
@@ -29,11 +29,11 @@ def make(stage: Stage) -> Backup:
         write.index for write in stage.record.since(0) if paused["index"] < write.index < resumed["index"]
     ]
     if inside:
-        raise Wrong(f"writes were acknowledged while they were paused: {inside[:5]}")
+        raise DrillFailed(f"writes were acknowledged while they were paused: {inside[:5]}")
     if stage.users.refused == refused_before:
-        raise Wrong("no write was refused while writes were paused")
+        raise DrillFailed("no write was refused while writes were paused")
     if stage.record.last().index < resumed["index"]:
-        raise Wrong("no write was accepted after resume-writes")
+        raise DrillFailed("no write was accepted after resume-writes")
     stage.cold_backup = Backup(tarball, stage.record.state(through=paused["index"]))
     return stage.cold_backup
 

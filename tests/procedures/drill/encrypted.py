@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from tests.procedures.drill import protect
-from tests.procedures.drill.stage import Row, Stage, Wrong
+from tests.procedures.drill.stage import DrillFailed, Row, Stage
 
 _SAMPLE = 100
 _WORD_BYTES_MIN = 8
@@ -35,9 +35,9 @@ def run(stage: Stage, row: Row) -> None:
     words |= {b"written after the backup", b"only the log has"}
     words = {word for word in words if len(word) >= _WORD_BYTES_MIN}
     if not _found(words, stage.backup):
-        raise Wrong("the search for rows finds none even in the unencrypted repository")
+        raise DrillFailed("the search for rows finds none even in the unencrypted repository")
     if found := _found(words | {key_file.read_bytes().strip()}, repository):
-        raise Wrong(f"the encrypted repository has clear text in {found}")
+        raise DrillFailed(f"the encrypted repository has clear text in {found}")
     reached = protect.begin_again(stage, row, stage.cluster.members[0])
     expected = stage.record.state(through=reached)
     stage.came_back(expected)

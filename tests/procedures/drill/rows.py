@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from tests.procedures.drill import protect
 from tests.procedures.drill.cities import TABLE
 from tests.procedures.drill.record import State
-from tests.procedures.drill.stage import Row, Stage, Wrong
+from tests.procedures.drill.stage import DrillFailed, Row, Stage
 
 
 def run(stage: Stage, row: Row) -> None:
@@ -24,7 +24,9 @@ def run(stage: Stage, row: Row) -> None:
     if {key: value for key, (value, _) in found.items()} != {
         key: value for key, (value, _) in before.rows.items()
     }:
-        raise Wrong(f"{len(before.rows)} rows were in the table, and {len(found)} came back, or other ones")
+        raise DrillFailed(
+            f"{len(before.rows)} rows were in the table, and {len(found)} came back, or other ones"
+        )
     expected = State(found, before.last)  # with new revisions
     stage.came_back(expected)
     stage.check(row, expected, stage.cluster.members, before.last)

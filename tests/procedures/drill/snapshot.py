@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from tests.procedures.drill.stage import Backup, Row, Stage, Wrong
+from tests.procedures.drill.stage import Backup, DrillFailed, Row, Stage
 from tests.support.cluster import copy, must
 
 _WRITES_BEFORE_S = 0.5
@@ -21,9 +21,9 @@ def make(stage: Stage) -> Backup:
         node.must_admin("cluster-info", "--output", stage.backup / "metadata.json")
     copied = int((stage.snapshots / "latest").readlink().name.partition("-")[0])
     if copied < index:
-        raise Wrong(f"snapshot {index} was answered, and the newest one published there is {copied}")
+        raise DrillFailed(f"snapshot {index} was answered, and the newest one published there is {copied}")
     if not any(line.startswith("neumann_snapshot_last_index") for line in metrics.splitlines()):
-        raise Wrong("/metrics does not show neumann_snapshot_last_index")
+        raise DrillFailed("/metrics does not show neumann_snapshot_last_index")
     stage.hot_backup = Backup(stage.snapshots, stage.record.state(through=copied))
     return stage.hot_backup
 

@@ -21,7 +21,7 @@ ARCHIVE_TIMEOUT_S = 2
 _DIFFERENCES_SHOWN = 3
 
 
-class Wrong(Exception):
+class DrillFailed(Exception):
     """The product said or did something else than the record allows; the text says what."""
 
 
@@ -161,14 +161,16 @@ class Stage:
         row.digest_match = all(one["content_digest"] == digest for one in stats)
         row.rpo_seconds = (lost.acked_ns - expected.last.acked_ns) / 1e9
         if differing := differences(expected.rows, found):
-            raise Wrong(f"{differing[0]} rows differ, such as {'; '.join(differing[1])}")
+            raise DrillFailed(f"{differing[0]} rows differ, such as {'; '.join(differing[1])}")
         if not row.digest_match:
-            raise Wrong(f"content digest {digest} expected, the nodes say {stats}")
+            raise DrillFailed(f"content digest {digest} expected, the nodes say {stats}")
         for member in members:
             member.must_admin("verify-checksums")
             counted = must(["sh", "-c", f"'{BIN}/neumann-admin' stats | grep total_entries"], member.environ)
             if counted.split() != ["total_entries", str(len(expected.rows))]:
-                raise Wrong(f"{len(expected.rows)} rows expected, `stats` of {member.id} says {counted}")
+                raise DrillFailed(
+                    f"{len(expected.rows)} rows expected, `stats` of {member.id} says {counted}"
+                )
 
 
 def differences(expected: Rows, found: Rows) -> tuple[int, list[str]] | None:

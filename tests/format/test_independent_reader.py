@@ -21,7 +21,7 @@ from neumann.format.segment import SegmentHeader, encode_header
 from neumann.format.special import Archived, Break, Ended, Marker, Noop, Pause, Resume, Special
 from neumann.store.manifests import write_manifest
 from neumann.wal import Log, LogFiles
-from tests.format import stranger
+from tests.format import independent_reader
 from tests.support.rows import Rows, in_order, live, manifest_of, some_rows
 from tests.support.tables import write_table
 from tests.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE
@@ -60,7 +60,7 @@ def frames_after(base: LogPoint, rounds: int) -> list[Frame]:
     return frames
 
 
-def expected(frames: list[Frame]) -> list[stranger.Entry]:
+def expected(frames: list[Frame]) -> list[independent_reader.Entry]:
     """The entries of these frames, from the product's codecs."""
     entries = []
     for one in frames:
@@ -68,7 +68,9 @@ def expected(frames: list[Frame]) -> list[stranger.Entry]:
         bodies = COMMANDS if header.kind is Kind.DATA else [one.body]
         for index, body in enumerate(bodies, header.first_index):
             entries.append(
-                stranger.Entry(index, header.term, header.time_ns, int(header.kind), msgpack.unpackb(body))
+                independent_reader.Entry(
+                    index, header.term, header.time_ns, int(header.kind), msgpack.unpackb(body)
+                )
             )
     return entries
 
@@ -88,7 +90,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[Frame], list
 
 
 def test_it_uses_nothing_of_the_product() -> None:
-    tree = ast.parse(Path(stranger.__file__).read_text())
+    tree = ast.parse(Path(independent_reader.__file__).read_text())
     imported = {
         alias.name if isinstance(node, ast.Import) else str(node.module)
         for node in ast.walk(tree)
@@ -101,7 +103,7 @@ def test_it_uses_nothing_of_the_product() -> None:
 
 def test_it_reads_the_same_entries(written: tuple[list[Frame], list[bytes]]) -> None:
     frames, files = written
-    segments = [stranger.Segment(data) for data in files]
+    segments = [independent_reader.Segment(data) for data in files]
     entries = [entry for segment in segments for entry in segment.entries()]
     assert entries == expected(frames)
     assert [segment.is_sealed for segment in segments] == [True] * 4 + [False]
@@ -117,10 +119,10 @@ def test_it_finds_every_flipped_bit(written: tuple[list[Frame], list[bytes]], da
     offset, bit = data.draw(st.integers(0, len(sealed) - 1)), data.draw(st.integers(0, 7))
     broken = bytearray(sealed)
     broken[offset] ^= 1 << bit
-    good = list(stranger.Segment(sealed).entries())
+    good = list(independent_reader.Segment(sealed).entries())
     read = []
-    with pytest.raises(stranger.Damaged):
-        for entry in stranger.Segment(bytes(broken)).entries():
+    with pytest.raises(independent_reader.Corrupt):
+        for entry in independent_reader.Segment(bytes(broken)).entries():
             read.append(entry)
     assert read == good[: len(read)]
 
@@ -128,7 +130,7 @@ def test_it_finds_every_flipped_bit(written: tuple[list[Frame], list[bytes]], da
 def test_an_undecodable_body_is_not_corruption() -> None:
     """An entry that can't be decoded changes nothing, on any node. The reader continues after it."""
     header = frame.encode(Kind.DATA, 1, 1, 1, BASE.chain, [b"\xc1"])
-    segment = stranger.Segment(_segment_of([header]))
+    segment = independent_reader.Segment(_segment_of([header]))
     assert [entry.content for entry in segment.entries()] == [None]
 
 
@@ -159,11 +161,13 @@ def test_it_reads_the_rows_of_a_snapshot(
     snapshot: tuple[Manifest, bytes, dict[bytes, bytes], Rows],
 ) -> None:
     manifest, data, files, meant = snapshot
-    found = stranger.read_manifest(data)
-    assert (found.index, found.term, found.block_bytes) == (7, 1, 100)
-    assert found.layout_digest == layout_digest(manifest)
-    assert [(r.address, r[1:]) for r in stranger.rows_of(found, files)] == live(meant)
-    assert all(len(stranger.Table(data).ends) > 64 for data in files.values()), "more than one filter"
+    parsed = independent_reader.read_manifest(data)
+    assert (parsed.index, parsed.term, parsed.block_bytes) == (7, 1, 100)
+    assert parsed.layout_digest == layout_digest(manifest)
+    assert [(r.address, r[1:]) for r in independent_reader.rows_of(parsed, files)] == live(meant)
+    assert all(len(independent_reader.Table(data).ends) > 64 for data in files.values()), (
+        "more than one filter"
+    )
 
 
 @settings(deadline=None, max_examples=60)
@@ -173,9 +177,14 @@ def test_it_finds_every_flipped_bit_of_a_snapshot(
 ) -> None:
     _, manifest, files, _ = snapshot
     read, whole = data.draw(
-        st.sampled_from([(stranger.read_manifest, manifest), (stranger.Table, next(iter(files.values())))])
+        st.sampled_from(
+            [
+                (independent_reader.read_manifest, manifest),
+                (independent_reader.Table, next(iter(files.values()))),
+            ]
+        )
     )
     broken = bytearray(whole)
     broken[data.draw(st.integers(0, len(whole) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    with pytest.raises(stranger.Damaged):
+    with pytest.raises(independent_reader.Corrupt):
         read(bytes(broken))

@@ -25,7 +25,7 @@ DATA, MARKER, KINDS = 0, 2, range(9)
 ENTRIES_MAX, BODY_BYTES_MAX = 65536, 16777216
 
 
-class Damaged(Exception):
+class Corrupt(Exception):
     """Something that the page says a reader must refuse, with its offset."""
 
 
@@ -46,7 +46,7 @@ def crc32c(data: bytes) -> int:
 
 def _refuse(offset: int, when: bool, why: str) -> None:
     if when:
-        raise Damaged(f"offset {offset}: {why}")
+        raise Corrupt(f"offset {offset}: {why}")
 
 
 def _contents(body: bytes, kind: int, count: int) -> list[Any]:
@@ -76,7 +76,7 @@ class Segment:
         self.first_index, self.previous_term, self.previous_chain = first_index, term, chain
 
     def entries(self) -> Iterator[Entry]:
-        """All entries, in order. At damage it raises Damaged, after the entries before it."""
+        """All entries, in order. At damage it raises Corrupt, after the entries before it."""
         index, term, chain, time_ns = self.first_index - 1, self.previous_term, self.previous_chain, 0
         while any(self.data[self.end :]):
             _refuse(self.end, self.is_sealed, "bytes behind the seal")
