@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,6 +20,16 @@ settings.load_profile("shared")
 
 # A shell starts background jobs with SIGINT ignored. Tests send it, and their programs would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# A test that names s3:// without its own server must reach neither a real account nor a metadata service.
+for name in [name for name in os.environ if name.startswith("AWS_")]:
+    del os.environ[name]
+os.environ.update(
+    AWS_ACCESS_KEY_ID="test",
+    AWS_SECRET_ACCESS_KEY="test",
+    AWS_ENDPOINT_URL="http://127.0.0.1:1",
+    AWS_EC2_METADATA_DISABLED="true",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
