@@ -35,7 +35,6 @@ def count(name: str, value: object) -> int | None:
 
 
 def seconds(name: str, value: Any, *, may_be_zero: bool = False) -> float:
-    """A duration in seconds."""
     if not command.is_number(value) or not (value > 0 or (may_be_zero and value == 0)):
         raise _invalid(name, f"a number of seconds, {'0 or more' if may_be_zero else 'above 0'}", value)
     return float(value)

@@ -33,7 +33,6 @@ class Applications(logging.Handler):
         self._linger = self._loop.call_later(LINGER_S, self.stop.set)
 
     def accept(self) -> asyncio.Protocol:
-        """The protocol of a new connection."""
         return _Connection(self)
 
     def announce(self, *state: Any) -> None:

@@ -14,8 +14,6 @@ _BEHIND_S = 0.0002
 
 
 class CoalescingWriter:
-    """Writes to one connection."""
-
     __slots__ = ("_later", "_loop", "_transport", "_wrote_s")
 
     def __init__(self, transport: asyncio.Transport) -> None:

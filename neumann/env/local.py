@@ -64,7 +64,6 @@ def listen(data_dir: str, name: str) -> socket.socket:
 
 
 def remove(data_dir: str, name: str) -> None:
-    """Delete a socket's file."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(f"{run_directory(data_dir)}/{name}")
 

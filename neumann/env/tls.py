@@ -71,7 +71,6 @@ class Tls:
             self._failures[peer] = problem, time.monotonic()
 
     def handshake_succeeded(self, peer: str) -> None:
-        """Forget a failure."""
         self._failures.pop(peer, None)
 
     def failures(self) -> list[str]:

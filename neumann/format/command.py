@@ -85,7 +85,6 @@ def prefix_end(prefix: str) -> str:
 
 
 def split_row_key(row: str) -> tuple[str, str]:
-    """(table, key) of a row's address."""
     table, _, key = row.partition(SEPARATOR)
     return table, key
 

@@ -85,12 +85,10 @@ class FrameHeader(NamedTuple):
 
     @property
     def end(self) -> LogPoint:
-        """The point at which this frame ends."""
         return make(LogPoint, (self.last_index, self.term, self.chain))
 
     @property
     def frame_bytes(self) -> int:
-        """Header and body together."""
         return HEADER_BYTES + self.body_bytes
 
 
@@ -102,7 +100,6 @@ class Frame(NamedTuple):
 
     @property
     def body(self) -> bytes:
-        """The bytes after the header."""
         return self.data[HEADER_BYTES:]
 
 

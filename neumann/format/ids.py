@@ -92,7 +92,6 @@ class Configuration(NamedTuple):
     replaced: tuple[str, ...] = ()
 
     def member(self, node_id: str) -> Member | None:
-        """The member with that id, or None."""
         for member in self.members:  # no generator: every peer message passes here
             if member.node_id == node_id:
                 return member

@@ -93,7 +93,6 @@ def tail_name(timeline: Timeline, first_index: int, last_index: int) -> str:
 
 
 def is_tail_name(name: str) -> bool:
-    """Whether `tail_name` made this name."""
     return parse_part(name) is not None and parse_segment(name.removesuffix(PART)) is None
 
 

@@ -75,7 +75,6 @@ class RunPacker:
         self._pack = msgpack.Packer().pack
 
     def pack(self, messages: Sequence[object]) -> bytes:
-        """The messages, concatenated."""
         packed: bytes = self._pack(messages)
         if len(packed) > _KEPT_BYTES_MAX:
             self._pack = msgpack.Packer().pack

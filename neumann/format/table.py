@@ -96,7 +96,6 @@ NO_ROWS = Columns((), (), (), ())
 
 
 def concatenate(parts: Sequence[Columns]) -> Columns:
-    """Runs of rows, joined in this order."""
     return Columns(*[reduce(iadd, column, []) for column in zip(*parts, strict=True)])
 
 
@@ -123,7 +122,6 @@ class Index(NamedTuple):
         return offset, _CRC_BYTES + (self.row_ends[last] - before) * PRINT_BYTES
 
     def rows_before(self, block: int) -> int:
-        """How many rows come before a block."""
         return self.row_ends[block - 1] if block else 0
 
 
