@@ -214,7 +214,7 @@ async def test_only_one_loop_opens_the_replica_after_an_install(
         monkeypatch.setattr(replica, "holds", lambda _: False)
         host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *replica.manifest.point, 1))
         await until(lambda: not host._is_installing, "the install has ended")
-        host._begin_asking()
+        host._start_probing()
         asking = [task for task in asyncio.all_tasks() if "_probe_until_running" in repr(task.get_coro())]
         assert len(asking) == 1
         await until(lambda: leads(node), "it leads again")
