@@ -16,10 +16,9 @@ from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
 from neumann.errors import BadInput
-from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.restore.adopt import read_identity
+from neumann.restore.adopt import stored_node_id
 from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request
 
@@ -117,7 +116,8 @@ class Repository:
         root = absolute_path(path)
         with opened(self.location, self._key_file) as (env, files):
             check_links(root)
-            config = Config(node=NodeConfig(id=node_id or _node_id_in(env, root), data_dir=root))
+            node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED
+            config = Config(node=NodeConfig(id=node_id, data_dir=root))
             target = _target(env, until, until_index, until_name, exclusive)
             request = Request.of(
                 target, config, timeline=timeline, as_new_cluster=as_new_cluster, again=again
@@ -232,10 +232,3 @@ def _time_text(time: object) -> str:
         raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
     microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return time_text(max(0, microseconds) * 1000)
-
-
-def _node_id_in(env: Env, root: str) -> str:
-    try:
-        return read_identity(env.disk, Paths(root)).node_id
-    except FileNotFoundError:
-        return _EMBEDDED

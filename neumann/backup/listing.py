@@ -156,7 +156,7 @@ def _backups(current: Inventory, plan: Plan) -> Iterator[BackupInfo]:
 
 
 def _timelines(seen: Survey) -> Iterator[TimelineInfo]:
-    for number, lineage in enumerate(seen.lines):
+    for number, lineage in enumerate(seen.lineages):
         origin = lineage.history.records[-1]
         points = restore_points(seen.catalog, seen.catalog.segments(lineage.timeline))
         yield TimelineInfo(

@@ -126,7 +126,7 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     )
     recoverable = {
         str(lineage.timeline): windows(catalog, bases, lineage.history)
-        for lineage in log.lines
+        for lineage in log.lineages
         if str(lineage.timeline) in log.recoverable
     }
     is_restorable = log.latest is not None and latest_refusal(catalog, bases, log.latest) is None

@@ -82,14 +82,9 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
     return run
 
 
-@contextlib.contextmanager
-def open_backends() -> Iterator[Backends]:
+def open_backends() -> contextlib.closing[Backends]:
     """Access to files here, on other hosts and in object stores, while the `with` block runs."""
-    backends = Backends(RealDisk())
-    try:
-        yield backends
-    finally:
-        backends.close()
+    return contextlib.closing(Backends(RealDisk()))
 
 
 def local(path: str | None) -> str:
@@ -300,9 +295,6 @@ def _member_in(root: str) -> bytes:
 
 
 def _node_id_in(root: str) -> str:
-    from neumann.restore.adopt import read_identity
+    from neumann.restore.adopt import stored_node_id
 
-    try:
-        return read_identity(RealDisk(), Paths(root)).node_id
-    except FileNotFoundError:
-        return ""
+    return stored_node_id(RealDisk(), root)

@@ -13,13 +13,7 @@ import click
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import (
-    NodeOptions,
-    changing,
-    find_node,
-    if_log_end_option,
-    node_options,
-)
+from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
 from neumann.config import Config
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk

@@ -403,3 +403,11 @@ def write_vote(
 def read_identity(disk: Disk, paths: Paths) -> Identity:
     """Whose directory this is. FileNotFoundError if it has no owner yet, Corrupt if the file is corrupt."""
     return node_files.decode_identity(read_file(disk, paths.identity), paths.identity)
+
+
+def stored_node_id(disk: Disk, root: str) -> str:
+    """The name of the node that owns this directory, or "" if it has no owner yet."""
+    try:
+        return read_identity(disk, Paths(root)).node_id
+    except FileNotFoundError:
+        return ""

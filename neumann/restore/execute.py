@@ -37,19 +37,9 @@ from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command
 from neumann.restore import swap
-from neumann.restore.adopt import (
-    Adopted,
-    Fork,
-    SoleVoter,
-    begin_timeline,
-    has_member_state,
-    read_identity,
-)
+from neumann.restore.adopt import Adopted, Fork, SoleVoter, begin_timeline, has_member_state, read_identity
 from neumann.restore.plan import Plan, make_plan, reused_directories
-from neumann.restore.replay import (
-    Replay,
-    copy_tables,
-)
+from neumann.restore.replay import Replay, copy_tables
 from neumann.store.manifests import load_newest
 
 _QUERY_TIMEOUT_S = 2.0

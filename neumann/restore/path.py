@@ -164,7 +164,7 @@ class Window(NamedTuple):
 class Survey(NamedTuple):
     """What an archive can restore.
 
-    lines          the lineage of each timeline, the highest one last
+    lineages       the lineage of each timeline, the highest one last
     latest         the history that `latest` means, None if only an operator can decide
     recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
                    an entry only if it is the latest
@@ -175,7 +175,7 @@ class Survey(NamedTuple):
 
     catalog: Catalog
     check: LogCheck
-    lines: list[Lineage]
+    lineages: list[Lineage]
     latest: History | None
     recoverable: dict[str, list[Window]]
     unreachable: list[NeumannError]

@@ -38,11 +38,7 @@ from neumann.restore import swap
 from neumann.restore.adopt import seen_on_disk
 from neumann.restore.clock_errors import refuse_unreliable_time
 from neumann.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
-from neumann.restore.replay import (
-    check_tables,
-    copied_bytes,
-    table_directories,
-)
+from neumann.restore.replay import check_tables, copied_bytes, table_directories
 from neumann.store.manifests import load_newest
 
 

@@ -30,7 +30,7 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, A
     points = restore_points(catalog, catalog.files)
     return {
         "clusters": sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids()),
-        "lines": [_timeline_json(survey, number) for number in range(len(survey.lines))],
+        "lines": [_timeline_json(survey, number) for number in range(len(survey.lineages))],
         "windows": [
             window_json(window) | {"timeline": timeline}
             for timeline, windows in survey.recoverable.items()
@@ -81,7 +81,7 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, A
 
 def _timeline_json(survey: Survey, number: int) -> dict[str, Any]:
     """One timeline: where it came from, how far it goes, and whether it lives."""
-    lineage = survey.lines[number]
+    lineage = survey.lineages[number]
     made = lineage.history.records[-1]
     runs = [run for run in survey.check.ranges if run.timeline == lineage.timeline]
     since_ns = left_out_since(survey.catalog, survey.latest, lineage) if survey.latest else None
@@ -98,8 +98,8 @@ def _timeline_json(survey: Survey, number: int) -> dict[str, Any]:
 
 
 def timeline_state(survey: Survey, number: int) -> str:
-    """The state of `survey.lines[number]`: "lives", "left", "may live", "ended" or "retired"."""
-    lineage = survey.lines[number]
+    """The state of `survey.lineages[number]`: "lives", "left", "may live", "ended" or "retired"."""
+    lineage = survey.lineages[number]
     if lineage.ended_ns is not None:
         return "ended"
     if lineage.timeline in survey.catalog.retired:
@@ -108,7 +108,7 @@ def timeline_state(survey: Survey, number: int) -> str:
         return "lives"
     is_left = any(
         not has_writes(survey.catalog, lineage.timeline, after_ns=later.made_ns)
-        for later in survey.lines[number + 1 :]
+        for later in survey.lineages[number + 1 :]
         if later.timeline not in survey.catalog.retired
     )
     return "left" if is_left else "may live"

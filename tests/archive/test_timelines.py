@@ -65,7 +65,7 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
     found = survey(DISK, Source(production.archive, ""), bodies=True)
     assert found.unreachable == [] and found.latest == second.manifest.history
-    assert [str(one.timeline) for one in found.lines] == [own(production), own(first), own(second)]
+    assert [str(one.timeline) for one in found.lineages] == [own(production), own(first), own(second)]
     assert set(found.recoverable) == {own(production), own(first), own(second)}
     for cluster in (production, first, second):
         assert (
