@@ -397,13 +397,8 @@ class Catalog:
 
     def _scanned(self, path: str, bodies: bool) -> SegmentScan | None:
         scan = self._scans.get((path, True)) or self._scans.get((path, bodies))
-        if (
-            scan is None
-            and (downloaded := self._downloaded.get(path))
-            and (bodies or downloaded.end is End.SEALED)
-        ):
-            return downloaded
-        return scan
+        downloaded = self._downloaded.get(path)
+        return scan or (downloaded if downloaded and (bodies or downloaded.end is End.SEALED) else None)
 
     def _is_known(self, key: _Key) -> bool:
         is_archived = key in self._known and self._paths[key][0].endswith(names.SEGMENT)

@@ -13,6 +13,7 @@ The model is PostgreSQL's basic_archive.
 from __future__ import annotations
 
 import posixpath
+from bisect import bisect_left
 from typing import NamedTuple
 
 from neumann.archive import ownership
@@ -100,8 +101,7 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
             detail={"option": "--create"},
         )
     try:
-        if file.history is not None or not _has_history(target, file):
-            _check_archive(target, file, create)
+        _check_archive(target, file, create)
         did = _put(target, file)
     except OSError as error:
         raise _failed(f"{target.location}/{file.name}", error) from error
@@ -163,20 +163,12 @@ def _examine(name: str, data: bytes, path: str) -> _File:
     return _File(path, name, data, read.header.cluster_id, read.header.timeline, None)
 
 
-# --- whose archive it is -------------------------------------------------------------------------
-
-
-def _has_history(target: Backend, segment: _File) -> bool:
-    """Whether the history of this segment is there. That is the usual case, and needs no listing."""
-    name = names.history_name(segment.timeline)
-    held = target.read(name)
-    if held is None:
-        return False
-    return history_format.decode(held.data, f"{target.location}/{name}").cluster_id == segment.cluster_id
-
-
 def _check_archive(target: Backend, file: _File, create: bool) -> None:
     """Check that the target is this cluster's archive, or that the file may start one there."""
+    name = names.history_name(file.timeline)
+    held = target.read(name) if file.history is None else None
+    if held is not None and history_format.decode(held.data, target.path(name)).cluster_id == file.cluster_id:
+        return  # the usual case needs no listing
     owners = set(ownership.read_owners(target, skip=FormatTooNew))  # that stops only its own timeline
     ownership.require_own(target.location, owners, file.cluster_id)
     if file.history is None or not (create or ownership.may_add(file.history, owners)):
@@ -239,14 +231,7 @@ def _corrupt_file(what: str, corruption: str) -> RefusedByState:
 
 def _first_difference(one: bytes, other: bytes) -> int:
     """The number of equal bytes at the beginning."""
-    low, high = 0, min(len(one), len(other))
-    while low < high:
-        middle = (low + high + 1) // 2
-        if one[:middle] == other[:middle]:
-            low = middle
-        else:
-            high = middle - 1
-    return low
+    return bisect_left(range(min(len(one), len(other))), True, key=lambda n: one[: n + 1] != other[: n + 1])
 
 
 def _failed(path: str, error: OSError) -> NeumannError:

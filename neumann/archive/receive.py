@@ -30,12 +30,11 @@ from neumann.errors import ArchiveGap, Corrupt, FormatTooNew, NeumannError, Outc
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format import segment as segment_format
-from neumann.format import special as special_format
-from neumann.format.frame import Frame, Kind, decode_run
+from neumann.format.frame import Frame, decode_run
 from neumann.format.history import History
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
-from neumann.format.special import Marker
+from neumann.wal.segment import is_seal
 from neumann.wal.segment_file import intact_frames
 
 READ_BYTES_MAX = 4 * 1024 * 1024
@@ -192,7 +191,7 @@ class Parts:
                 raise Corrupt(f"the node sent entry {frame.header.first_index} after {self.last.index}")
             data += frame.data
             self.last = frame.header.end
-            if _is_seal(frame):
+            if is_seal(frame):
                 self._append(data, before)
                 self._finish()
                 data, before = bytearray(), self.last
@@ -324,10 +323,3 @@ async def _describe(call: Rpc, address: str) -> LogDescription:
         case (bytes() as history, (int() as index, int() as term, int() as chain)):
             return LogDescription(history_format.decode(history, address), LogPoint(index, term, chain))
     raise NeumannError(f"{address} does not know log.describe", remedy="is it of an older release?")
-
-
-def _is_seal(frame: Frame) -> bool:
-    if frame.header.kind is not Kind.MARKER:
-        return False
-    marker = special_format.decode(frame)
-    return isinstance(marker, Marker) and marker.seal

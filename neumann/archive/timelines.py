@@ -56,14 +56,9 @@ class Stretch(NamedTuple):
 
 def stretches(history: History) -> list[Stretch]:
     """The lineage that ends with this history, oldest stretch first."""
-    lineage = []
-    for number in range(len(history.records)):
-        part = History(history.cluster_id, history.records[: number + 1])
-        is_last = number + 1 == len(history.records)
-        lineage.append(
-            Stretch(part, part.base, NO_FORK if is_last else history.records[number + 1].fork_index)
-        )
-    return lineage
+    parts = [History(history.cluster_id, history.records[: n + 1]) for n in range(len(history.records))]
+    forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
+    return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
 
 
 def position_of_index(lineage: list[Stretch], index: int) -> Position:
@@ -83,7 +78,7 @@ def position_of_index(lineage: list[Stretch], index: int) -> Position:
 
 
 class Lineage(NamedTuple):
-    """A timeline with its ancestors. `ended_ns` is when another one fenced it, None if it has not."""
+    """A timeline with its ancestors. `ended_ns` is when another one fenced it, None if none has."""
 
     history: History
     ended_ns: int | None
@@ -106,9 +101,7 @@ def lineages_in(catalog: Catalog) -> list[Lineage]:
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
     why the time counts first. It is never lower in a higher timeline of today.
     """
-    lineages = [
-        Lineage(history, ended_ns(catalog, history.timeline)) for history in catalog.histories.values()
-    ]
+    lineages = [Lineage(one, ended_ns(catalog, one.timeline)) for one in catalog.histories.values()]
     return sorted(lineages, key=lambda lineage: (lineage.made_ns, lineage.timeline))
 
 
@@ -127,21 +120,13 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
     lineages = lineages_in(catalog)
-    own = [
-        lineage.history
-        for lineage in lineages
-        if str(lineage.timeline) == running and lineage.ended_ns is None
-    ]
+    own = [one.history for one in lineages if str(one.timeline) == running and one.ended_ns is None]
     if own:
         lineages = [lineage for lineage in lineages if own[0].descends_from(lineage.history)]
     else:
         kept = [lineage.history for lineage in lineages if lineage.timeline not in catalog.retired]
         if target.kind is TargetKind.TIME:
-            kept += [
-                lineage.history
-                for lineage in lineages
-                if any(one.descends_from(lineage.history) for one in kept)
-            ]
+            kept += [old.history for old in lineages if any(new.descends_from(old.history) for new in kept)]
         lineages = [lineage for lineage in lineages if lineage.history in kept] or lineages
     if target.kind is TargetKind.TIME:
         until_ns = target.time_ns - target.exclusive
@@ -174,9 +159,7 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
     if own is None:
         return []
     older, newer = lineages[: lineages.index(own)], lineages[lineages.index(own) + 1 :]
-    rivals = _rivals(catalog, older, own, _FOREVER_NS) + [
-        lineage for lineage in newer if lineage.ended_ns is None
-    ]
+    rivals = _rivals(catalog, older, own, _FOREVER_NS) + [one for one in newer if one.ended_ns is None]
     return [lineage.timeline for lineage in rivals]
 
 

@@ -317,13 +317,9 @@ class Leadership:
         """With the time of the backup, not of its check."""
         findings = view.findings
         last = {check.backup: check for check in reversed(findings.checks.values())}
-        if (
-            findings.base is not None
-            and findings.base.backup in last
-            and not last[findings.base.backup].error
-        ):
-            return StepResult(findings.base.backup, findings.base.time_ns)
-        base_index = findings.base.point.index if findings.base is not None else 0
+        if (base := findings.base) is not None and base.backup in last and not last[base.backup].error:
+            return StepResult(base.backup, base.time_ns)
+        base_index = base.point.index if base is not None else 0
         good = [
             check
             for check in findings.checks.values()
