@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ from neumann.format.history import History
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
+from neumann.format.status import Problem
 from neumann.node import rejoin, status
 from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
@@ -502,7 +503,7 @@ class Host:
         serves, is_ending = self.serving()[0], self.guard.is_ending
         report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
         problems = status.own_problems(self.replica) if self.replica is not None else []
-        return report | {"problems": [(problem.cause, problem.remedy) for problem in problems]}
+        return report | {"problems": [astuple(problem) for problem in problems]}
 
     def not_serving(self) -> NeumannError:
         """The error for a request that this node can't serve now."""
@@ -572,7 +573,7 @@ class Host:
         async def poll(node_id: str) -> None:
             try:
                 report = await self.env.net.call(replica.address_of(node_id), "who", [], _POLL_TIMEOUT_S)
-                problems = [(str(cause), str(remedy)) for cause, remedy in dict(report).get("problems", ())]
+                problems = [Problem(*map(str, fields)) for fields in dict(report).get("problems", ())]
                 replica.peers.problems[node_id] = problems
             except (NeumannError, TypeError, ValueError) as error:
                 log.debug("the last report of %s stays in effect: %s", node_id, error)

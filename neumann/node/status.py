@@ -161,7 +161,7 @@ def verdict(
     ]
     problems += own_problems(replica)
     for member in replica.raft.configuration.members:
-        problems += [Problem("member", *one) for one in replica.peers.problems.get(member.node_id, ())]
+        problems += replica.peers.problems.get(member.node_id, ())
     if len(voters) < wanted:
         remedy = "start the missing nodes or promote a learner; see neumann-admin member-list"
         problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))

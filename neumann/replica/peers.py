@@ -26,6 +26,7 @@ from neumann.format.message import (
     Status,
     VoteReply,
 )
+from neumann.format.status import Problem
 from neumann.raft.quorum import majority
 from neumann.replica.context import Context
 from neumann.replica.repair import Repair
@@ -42,13 +43,13 @@ class Peers:
     """One replica's connections to the other members, and what they reported last.
 
     `successors`: node id -> the last report of a storage that may replace the one in the configuration.
-    `problems`: node id -> (cause, remedy) of what is wrong with that member's files; only the leader asks.
+    `problems`: node id -> the problems with that member's files; only the leader asks.
     """
 
     def __init__(self, context: Context, repair: Repair) -> None:
         self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
         self.successors: dict[str, PeerState] = {}
-        self.problems: dict[str, list[tuple[str, str]]] = {}
+        self.problems: dict[str, list[Problem]] = {}
         self._context = context
         self._repair = repair
         self._identity = context.identity

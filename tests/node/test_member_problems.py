@@ -11,13 +11,15 @@ def leader_of(running):
     return next((one.node for one in running if leads(one.node)), None)
 
 
-async def until_verdict(running, verdict, reason=""):
+async def until_verdict(running, verdict, step="", subject=""):
     def holds():
         leader = leader_of(running)
         now = status.verdict(leader.replica, None) if leader else None
-        return now is not None and now.verdict == verdict and reason in now.reason
+        if now is None or now.verdict != verdict:
+            return False
+        return not step or any(one.step == step and subject in one.cause for one in now.problems)
 
-    await until(holds, f"the verdict is {verdict} {reason}")
+    await until(holds, f"the verdict is {verdict} {step} {subject}")
 
 
 async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path, monkeypatch):
@@ -34,7 +36,7 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
         monkeypatch.setattr(follower.env.jobs, "run", run_late)
         await write_rows(leader, range(50), {"text": "x" * 50})
         await leader.snapshot()
-        await until_verdict(running, "DEGRADED", f"flush on {name}")
+        await until_verdict(running, "DEGRADED", "flush", name)
         released.set()
         await until(
             lambda: not any(one.node.replica.snapshots.is_busy for one in running), "all have flushed"
@@ -45,7 +47,7 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
         for path in paths:
             flip(path, 100)
         assert (await scrubbed(follower))["unrepaired"]
-        await until_verdict(running, "DEGRADED", str(tables(tmp_path, name)[0]))
+        await until_verdict(running, "DEGRADED", "corruption", str(tables(tmp_path, name)[0]))
         for path in paths:
             flip(path, 100)
         await scrubbed(follower)
