@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import atexit
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 from weakref import WeakSet
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
-from neumann.client.blocking import LocksAndWatches
-from neumann.client.rows import Operation, Update, keeping
+from neumann.client.blocking_rows import BlockingRows
+from neumann.client.rows import Operation, keeping
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.env.mutex import Mutex
 from neumann.errors import NotLeader, Unavailable
@@ -40,7 +40,6 @@ __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store",
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_ROWS_A_TURN = 1000  # each fetch costs a thread switch
 
 
 def _blocking(
@@ -56,7 +55,7 @@ def _blocking(
     return run
 
 
-class Store(LocksAndWatches):
+class Store(BlockingRows):
     """A neumann.Store without asyncio. Created by `open` and `connect`; a context manager."""
 
     def __init__(self, store: EmbeddedStore | Client) -> None:
@@ -153,16 +152,6 @@ class Store(LocksAndWatches):
         operations = arguments.items("operations", operations)
         return self._run(self._store.batch(operations))
 
-    def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
-        """See neumann.Store.update. `function` runs in the calling thread."""
-        update = Update(self._store, table, key)
-        self._running_thread()  # after a fork, this drops the turns of the parent's threads
-        with self._updating.turn(f"{update.table}/{update.key}"):
-            while True:
-                value = function(self._run(update.read()))
-                if self._run(update.write(value)):
-                    return value
-
     def delete_all(
         self, table: str, *, prefix: str = "", progress: Callable[[int], None] | None = None
     ) -> int:
@@ -175,24 +164,6 @@ class Store(LocksAndWatches):
                 progress(deleted)
             if not start:
                 return deleted
-
-    def scan(
-        self,
-        table: str,
-        *,
-        start: str = "",
-        stop: str = "",
-        prefix: str = "",
-        limit: int | None = None,
-        reverse: bool = False,
-        stale: bool = False,
-    ) -> Iterator[Row]:
-        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
-        rows = self._store.scan(
-            table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
-        )
-        while taken := self._run(_take(rows)):
-            yield from taken
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -300,12 +271,3 @@ def connect(
         addresses, timeout_s=timeout_s, token=token, ca_file=ca_file, cert_file=cert_file, key_file=key_file
     )
     return Store(client)
-
-
-async def _take(rows: AsyncIterator[Row]) -> list[Row]:
-    taken: list[Row] = []
-    async for row in rows:
-        taken.append(row)
-        if len(taken) == _ROWS_A_TURN:
-            break
-    return taken

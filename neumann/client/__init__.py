@@ -10,7 +10,7 @@ watch.py       watches
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
 backup.py      backups that a client takes
 background.py  work that outlives a call
-blocking.py    locks and watches for neumann.sync
+blocking_rows.py  updates, scans, watches and locks for neumann.sync
 store.py       the base class of the client and the embedded store
 """
 

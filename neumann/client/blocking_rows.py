@@ -1,23 +1,55 @@
-"""Locks and watches for neumann.sync."""
+"""Updates, scans, watches and locks for neumann.sync."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from neumann.client.locks import Held, Lock
+from neumann.client.rows import Row, Update
 from neumann.client.store import Store
 from neumann.client.watch import Change
+from neumann.env.loop_thread import LoopThread, Turns
 from neumann.errors import Unavailable
 
 T = TypeVar("T")
+_ROWS_A_TURN = 1000  # each fetch costs a thread switch
 
 
-class LocksAndWatches:
+class BlockingRows:
     """The base of neumann.sync.Store, which provides the async store and the event loop."""
 
     _store: Store
+    _updating: Turns
+
+    def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
+        """See neumann.Store.update. `function` runs in the calling thread."""
+        update = Update(self._store, table, key)
+        self._running_thread()  # after a fork, this drops the turns of the parent's threads
+        with self._updating.turn(f"{update.table}/{update.key}"):
+            while True:
+                value = function(self._run(update.read()))
+                if self._run(update.write(value)):
+                    return value
+
+    def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> Iterator[Row]:
+        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
+        rows = self._store.scan(
+            table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
+        )
+        while taken := self._run(_take(rows)):
+            yield from taken
 
     def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
@@ -54,6 +86,18 @@ class LocksAndWatches:
         """Run a coroutine in the store's event loop and wait for it. An interrupt cancels it."""
         raise NotImplementedError
 
+    def _running_thread(self) -> LoopThread:
+        raise NotImplementedError
+
 
 async def _next(changes: AsyncIterator[Change]) -> Change | None:
     return await anext(changes, None)
+
+
+async def _take(rows: AsyncIterator[Row]) -> list[Row]:
+    taken: list[Row] = []
+    async for row in rows:
+        taken.append(row)
+        if len(taken) == _ROWS_A_TURN:
+            break
+    return taken
