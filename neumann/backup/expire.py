@@ -21,7 +21,7 @@ from neumann.backup.check_records import remove_checks
 from neumann.backup.extent import forget_log
 from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.inventory import Inventory
-from neumann.backup.policy import DAY_NS, Keep, Plan
+from neumann.backup.policy import DAY_NS, Keep, RetentionPlan
 from neumann.backup.repository import BEGUN, MARKED, PIN, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt, Unavailable
 from neumann.format import names
@@ -55,7 +55,7 @@ class Expiry(NamedTuple):
 class Prepared(NamedTuple):
     """A run that has changed nothing yet. `old_records` names the `condemned` records that it removes."""
 
-    plan: Plan
+    plan: RetentionPlan
     expiry: Expiry
     old_records: tuple[str, ...] = ()
 
@@ -169,7 +169,7 @@ def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
 
 
 def _deletes(
-    repository: RepositoryFiles, current: Inventory, plan: Plan, due: set[str], now_ns: int
+    repository: RepositoryFiles, current: Inventory, plan: RetentionPlan, due: set[str], now_ns: int
 ) -> list[str]:
     """The `due` paths that can be deleted now. A table file is deleted after the last backup that uses it."""
     going = [path for path in plan.going if path in due]

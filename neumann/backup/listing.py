@@ -27,7 +27,7 @@ from neumann.backup.check_records import READ, Check
 from neumann.backup.expire import Expiry
 from neumann.backup.inventory import FOREVER_NS, Inventory
 from neumann.backup.manage import Pin
-from neumann.backup.policy import Keep, Plan
+from neumann.backup.policy import Keep, RetentionPlan
 from neumann.backup.repository import COPY, RepositoryFiles
 from neumann.backup.verify import QUICK, Verification, verify
 from neumann.errors import NeumannError
@@ -133,7 +133,7 @@ def list_repository(
     )
 
 
-def _backups(current: Inventory, plan: Plan) -> Iterator[BackupInfo]:
+def _backups(current: Inventory, plan: RetentionPlan) -> Iterator[BackupInfo]:
     last_checks = {check.backup: check for check in reversed(current.checks)}
     for backup, item in zip(current.backups, current.contents.backups, strict=True):
         check, until_ns = last_checks.get(backup.id), item.pinned_until_ns

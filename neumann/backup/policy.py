@@ -14,9 +14,9 @@ Ages count from the newest verified backup of the cluster's own history, not fro
 once backups stop. The time between two backups counts for at most `Keep.gap_ns`: a longer gap may come from a
 wrong clock, which must not delete recent backups.
 
-Nothing is deleted (`Plan.held`) while that history has no verified backup, or while another timeline may be
-alive: it has neither ended nor been retired, and has frames newer than the start of this one. It counts as
-dead once its newest frame is old enough to expire.
+Nothing is deleted (`RetentionPlan.held`) while that history has no verified backup, or while another timeline
+may be alive: it has neither ended nor been retired, and has frames newer than the start of this one. It
+counts as dead once its newest frame is old enough to expire.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Contents(NamedTuple):
     suspended: str = ""
 
 
-class Plan(NamedTuple):
+class RetentionPlan(NamedTuple):
     """Why each backup and each segment stays, by name. `going` has the others, in the order to delete them.
 
     Every point in time from `since_ns` on can be restored, as far as the repository had it. `held` is why
@@ -127,7 +127,7 @@ class Plan(NamedTuple):
     held: str = ""
 
 
-def plan(contents: Contents, keep: Keep) -> Plan:
+def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     newest_first = sorted(contents.backups, key=_age, reverse=True)
     verified = own_verified(contents)
     if not verified:
@@ -157,7 +157,7 @@ def plan(contents: Contents, keep: Keep) -> Plan:
     # The oldest go first: if this ends early, the log that is left has no gap.
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
     going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]
-    return Plan(stays, tuple(going), since_ns)
+    return RetentionPlan(stays, tuple(going), since_ns)
 
 
 def own_verified(contents: Contents) -> list[BackupItem]:
@@ -167,9 +167,9 @@ def own_verified(contents: Contents) -> list[BackupItem]:
     return sorted(verified, key=_age, reverse=True)
 
 
-def _keep_all(contents: Contents, since_ns: int, why: str) -> Plan:
+def _keep_all(contents: Contents, since_ns: int, why: str) -> RetentionPlan:
     names = [backup.name for backup in contents.backups] + [segment.name for segment in contents.segments]
-    return Plan(dict.fromkeys(names, why), (), since_ns, why)
+    return RetentionPlan(dict.fromkeys(names, why), (), since_ns, why)
 
 
 def _rival(contents: Contents, since_ns: int) -> str:

@@ -50,7 +50,7 @@ from neumann.errors import BadInput, Corrupt, NotFound, RefusedByState
 from neumann.format import names
 from neumann.format.checksum import crc32c
 from neumann.format.manifest import Manifest
-from neumann.snapshot.publish import ASKED, Published, list_published
+from neumann.snapshot.publish import REQUESTED, Published, list_published
 
 RECORDS = "records"
 BACKUP, PIN, CHECK, COPY, CLUSTER = "backup", "pin", "check", "copy", "cluster"
@@ -208,7 +208,7 @@ class RepositoryFiles:
         self.remove_record(BACKUP, backup.id)  # first: a record without a backup tells of a loss
         self.remove(f"{folder}/{names.MANIFEST}")
         for name in self.files.list(path):
-            if names.parse_table(name) or name == ASKED:
+            if names.parse_table(name) or name == REQUESTED:
                 self.remove(f"{folder}/{name}")
         self.backend.remove_directory(folder)
 

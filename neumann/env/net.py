@@ -176,7 +176,7 @@ class _Link(asyncio.Protocol):
             if message[1] == "raft" and self.handler is not None:
                 self.handler.on_reply(self.address, message[2][0], self._peer)
             return
-        future = self._calls.pop(message[1], None) if message[0] == rpc.ANSWER else None
+        future = self._calls.pop(message[1], None) if message[0] == rpc.RESPONSE else None
         if future is None or future.done():
             return
         if message[2] is not None:

@@ -4,9 +4,9 @@ A peer message is a MessagePack array
 
     [cluster_id, counter, random, from_node, from_storage, kind, fields, status, frames]
 
-`frames` is a bin of complete frames; only Append has any. `status` (Status) is what a follower reports about
-itself in its replies; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow) travel
-on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on that same
+`frames` is a bin of complete frames; only Append has any. `status` (MemberReport) is what a follower reports
+about itself in its replies; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow)
+travel on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on that same
 connection, and a reply from anywhere else is not trusted.
 """
 
@@ -111,7 +111,7 @@ _EMPTY_BIN_BYTES = len(rpc.pack_small(b""))
 _ENVELOPE_TYPES = (bytes, int, int, str, bytes, int, bytes)
 
 
-class Status(NamedTuple):
+class MemberReport(NamedTuple):
     """What a member reports about itself in its replies.
 
     `busy`: a snapshot or a merge is running in the background.
@@ -135,7 +135,7 @@ class Envelope(NamedTuple):
     node_id: str
     storage_id: bytes
     message: Message
-    status: Status | None = None
+    status: MemberReport | None = None
 
 
 def encode(envelope: Envelope, frames: bytes = b"") -> bytes:
@@ -158,7 +158,7 @@ def decode(data: bytes) -> Envelope:
         checked((cluster_id, counter, random, node_id, storage_id, number, frames), _ENVELOPE_TYPES)
         kind = _KINDS[number]
         checked(fields, _FIELD_TYPES[number])
-        reported = None if status is None else build(Status, status)
+        reported = None if status is None else build(MemberReport, status)
     except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise BadInput(f"not a peer message: {error}") from error
     if kind is Append:

@@ -20,7 +20,7 @@ import msgpack
 from neumann.errors import NeumannError, all_error_classes
 from neumann.format import limits
 
-REQUEST, ANSWER, NOTIFICATION = 0, 1, 2
+REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 PROTOCOL_VERSION = 1
 _KEPT_BYTES_MAX = 1024 * 1024
 
@@ -64,7 +64,7 @@ packing, and a shared one keeps the memory of its largest message."""
 
 def response_with(call_id: int, packed_result: bytes) -> bytes:
     """The response whose result is packed already."""
-    return pack_small((ANSWER, call_id, None, None))[:-1] + packed_result
+    return pack_small((RESPONSE, call_id, None, None))[:-1] + packed_result
 
 
 class RunPacker:

@@ -23,7 +23,7 @@ class Publish(IntEnum):
 
     NO = 0
     PERIODIC = 1
-    ASKED = 2
+    REQUESTED = 2
 
 
 TIME_ERROR_MAX_NS = 2_000_000_000

@@ -223,7 +223,7 @@ def _element(content: bytes, start: int, end: int, length: bytes, position: int)
     return unpacker.unpack()
 
 
-def print_of(address: str) -> str:
+def fingerprint_of(address: str) -> str:
     """One row's print, as a character of `searchable`."""
     crc = crc32c(address.encode())
     return chr(_NO_SURROGATES[crc & 0xFF] | _NO_SURROGATES[crc >> 8 & 0xFF] << 8)
@@ -235,7 +235,7 @@ def searchable(prints: bytes) -> str:
     return prints.translate(_NO_SURROGATES).decode("utf-16-le")
 
 
-def prints_of(addresses: Iterable[str]) -> bytes:
+def fingerprints_of(addresses: Iterable[str]) -> bytes:
     """The prints of many rows, joined in this order."""
     crcs = tuple(crcs32c(map(str.encode, addresses)))
     halves = array("H", struct.pack(f"<{len(crcs)}I", *crcs))

@@ -250,7 +250,7 @@ async def get_verify(admin: Admin, inputs: Inputs) -> Result:
 async def post_verify(admin: Admin, inputs: Inputs) -> Result:
     """Start a scrub of this node, unless one is running; `begun` is its start. GET reports the progress."""
     scrub = admin.host.running_replica().scrub
-    scrub.ask()
+    scrub.request()
     return scrub.describe()
 
 
@@ -318,7 +318,7 @@ async def get_snapshot(admin: Admin, inputs: Inputs) -> Result:
 async def get_content(admin: Admin, inputs: Inputs) -> Result:
     """Its row count and content digest, computed by another member if there is one. `rows` is null while the
     count is running: repeat the request."""
-    return await admin.counts.ask(inputs["id"])
+    return await admin.counts.poll(inputs["id"])
 
 
 @operation(

@@ -27,7 +27,7 @@ class SnapshotCounts:
         self._host = host
         self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
 
-    async def ask(self, snapshot_id: str) -> dict[str, Any]:
+    async def poll(self, snapshot_id: str) -> dict[str, Any]:
         """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
         again."""
         task = self._asked.get(snapshot_id)

@@ -244,7 +244,7 @@ class Formation:
     def _settle(self, fetched: install.FetchedSnapshot, term: int) -> None:
         """Make the fetched snapshot this node's state. The vote record comes last."""
         disk, own = self._env.disk, self._config.node
-        install.place(disk, self._paths, fetched, self._config.wal.segment_bytes_max)
+        install.activate(disk, self._paths, fetched, self._config.wal.segment_bytes_max)
         adopt.write_vote(disk, self._paths, fetched.manifest, own.id, self._storage_id, term)
 
     def close(self) -> None:

@@ -643,7 +643,7 @@ class Host:
             if not replica.holds(point):
                 segment_bytes = self.config.wal.segment_bytes_max
                 await self.io_thread.run(
-                    lambda: install.place(self.env.disk, self.paths, fetched, segment_bytes)
+                    lambda: install.activate(self.env.disk, self.paths, fetched, segment_bytes)
                 )
                 log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
             if await self._open():

@@ -337,7 +337,7 @@ class Node:
         """The state of this node's scrub. `begin` first starts a pass, unless one is running."""
         scrub = self.host.running_replica().scrub
         if begin:
-            scrub.ask()
+            scrub.request()
         return scrub.describe()
 
     def gauges(self) -> dict[str, Any]:

@@ -333,7 +333,7 @@ class Leadership:
     async def _back_up(self) -> None:
         node, self._backup_started_s = self._node, self._monitor.now_s
         snapshot = (await node.snapshot(_SNAPSHOT_TIMEOUT_S))["id"]
-        while (counted := await node.counts.ask(snapshot))["rows"] is None:
+        while (counted := await node.counts.poll(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
         count = RowCount(counted["rows"], counted["content_digest"], counted["node_id"])
         info = status.cluster_info(self.replica, count.rows)

@@ -17,7 +17,7 @@ from neumann.errors import DiskFull, NeumannError, Unavailable
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Incarnation
 from neumann.format.manifest import Manifest
-from neumann.format.message import Message, Status
+from neumann.format.message import MemberReport, Message
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity
 from neumann.format.special import Special
@@ -101,7 +101,7 @@ class Context(ABC):
         """Why client writes are refused now, or None."""
 
     @abstractmethod
-    def status(self) -> Status:
+    def status(self) -> MemberReport:
         """What this replica reports to its peers."""
 
     @abstractmethod

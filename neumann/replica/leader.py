@@ -114,7 +114,7 @@ class Duties:
             published_ns = max(self._publish_ns, self._snapshots.published_ns)
             is_due = self._clock.monotonic_ns() - published_ns >= due_ns or self._snapshots.published is None
             is_due = is_due or self._unpublished_bytes() > self._context.config.wal.retain_bytes_max
-            publish = Publish.ASKED if asked else Publish.PERIODIC if is_due else Publish.NO
+            publish = Publish.REQUESTED if asked else Publish.PERIODIC if is_due else Publish.NO
         paused = self._state.pause is not None
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
         marker = Marker(

@@ -184,7 +184,7 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
     (marker,) = wal.read_frames(wal.point_before(point.index).index, point.index)
     entry = special.decode(marker)
     if isinstance(entry, Marker) and entry.publish:
-        publish.publish(disk, paths, manifest, asked=entry.publish is Publish.ASKED)
+        publish.publish(disk, paths, manifest, asked=entry.publish is Publish.REQUESTED)
 
 
 def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> Manifest | None:

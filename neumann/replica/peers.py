@@ -22,8 +22,8 @@ from neumann.format.message import (
     Append,
     AppendReply,
     Envelope,
+    MemberReport,
     Message,
-    Status,
     VoteReply,
 )
 from neumann.format.status import Problem
@@ -125,7 +125,7 @@ class Peers:
 
         self._repair.submit(self._context.io_threads.send, read, done)
 
-    def _envelope(self, message: Message, status: Status | None = None) -> Envelope:
+    def _envelope(self, message: Message, status: MemberReport | None = None) -> Envelope:
         own = self._identity
         sender = (own.cluster_id, own.timeline, own.node_id, own.storage_id)
         return make(Envelope, (*sender, message, status))
@@ -319,7 +319,7 @@ class PeerState(NamedTuple):
     """The last report of a member, its arrival time by both clocks (see interfaces.Clock), and the storage
     that sent it."""
 
-    status: Status
+    status: MemberReport
     heard_ns: int
     heard_elapsed_ns: int
     storage_id: bytes

@@ -31,7 +31,7 @@ from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
 from neumann.format.limits import FEATURE_LEVEL, FENCING_LEVEL
 from neumann.format.manifest import Manifest
-from neumann.format.message import Message, SnapshotOffer, Status
+from neumann.format.message import MemberReport, Message, SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
@@ -516,9 +516,9 @@ class Replica(Context):
     def silent_ns(self, node_id: str) -> int:
         return self.peers.silent_ns(node_id)
 
-    def status(self) -> Status:
+    def status(self) -> MemberReport:
         index, digest = self.snapshots.newest
-        return Status(
+        return MemberReport(
             self.durability.vote.start_number,
             self.env.clock.wall_ns(),
             self.space.free_bytes,

@@ -40,9 +40,9 @@ class Scrub:
     """Reads every byte of a replica's tables, manifests, final segments and published snapshots.
 
     The first pass begins 60 s after the start, or immediately if the start had to skip corruption
-    (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `ask` begins one
-    now. A pass runs in its own I/O thread and reads at most [store] scrub_bytes_per_s. With 0, it runs only
-    on request.
+    (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `request` begins
+    one now. A pass runs in its own I/O thread and reads at most [store] scrub_bytes_per_s. With 0, it runs
+    only on request.
 
     A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
     the pass. Corruption is repaired from a peer (replica/repair.py), and the newest manifests from memory. If
@@ -94,7 +94,7 @@ class Scrub:
             await asyncio.wait([self._task])
         self._io_thread.close()
 
-    def ask(self) -> None:
+    def request(self) -> None:
         """Begin a pass now, unless one is running."""
         if not self.progress.running:
             self._begin()

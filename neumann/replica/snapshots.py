@@ -186,7 +186,7 @@ class Snapshots:
         while self._to_publish and not self._stopped:
             manifest, digest, publish_how = self._to_publish[0]
             if publish_how is not Publish.NO:
-                asked = publish_how is Publish.ASKED
+                asked = publish_how is Publish.REQUESTED
                 self._io_thread.submit(partial(self._publish, manifest, asked), self._publish_ended)
                 return
             self._to_publish.popleft()

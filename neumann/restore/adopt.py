@@ -385,7 +385,7 @@ def write_vote(
 ) -> None:
     """Publish the snapshot, write the identity, and last the vote.
 
-    After `install.place`, a joining node needs only this. An empty snapshot that is published here already
+    After `install.activate`, a joining node needs only this. An empty snapshot that is published here already
     has no owner: an interrupted start of a new cluster left it, maybe of another cluster.
     """
     history = manifest.history

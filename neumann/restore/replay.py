@@ -41,7 +41,7 @@ from neumann.format.manifest import Archiving, Manifest, TableRef
 from neumann.format.names import Paths
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Marker, check_level
-from neumann.format.table import Columns, Version, print_of
+from neumann.format.table import Columns, Version, fingerprint_of
 from neumann.machine.apply import Rows, apply_data, needed_rows, rows_of_batches, unusual
 from neumann.machine.state import MachineState, apply_special
 from neumann.progress import Progress
@@ -173,7 +173,7 @@ class Replay:
         return self._rows
 
     def _lookup(self, row: str) -> Version | None:
-        mark = print_of(row)
+        mark = fingerprint_of(row)
         for table in self._tables:
             version = table.get(row, mark)
             if version is not None:

@@ -111,7 +111,7 @@ class RpcServer:
     def pack_response(self, call_id: int, result: object) -> bytes:
         """A response as bytes. A page that goes to many watchers in a row is packed once."""
         if type(result) is not Page:
-            return rpc.pack((rpc.ANSWER, call_id, None, result))
+            return rpc.pack((rpc.RESPONSE, call_id, None, result))
         if result is not self._last_page[0]:
             self._last_page = result, rpc.pack(result)
         return rpc.response_with(call_id, self._last_page[1])
@@ -363,7 +363,7 @@ class _Connection(asyncio.Protocol):
 
     def _refuse_connection(self, error: Exception) -> None:
         text = f"invalid MessagePack-RPC: {error}"
-        self._responses.append((rpc.ANSWER, 0, rpc.error_to_wire(BadInput(text)), None))
+        self._responses.append((rpc.RESPONSE, 0, rpc.error_to_wire(BadInput(text)), None))
         self.flush()
         if self._transport is not None:
             self._transport.close()
@@ -423,12 +423,12 @@ class _Connection(asyncio.Protocol):
             packed = self._server.pack_response(call_id, await self._perform(method, params))
             result = "done"
         except NeumannError as error:
-            packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(error), None))
+            packed = rpc.pack((rpc.RESPONSE, call_id, rpc.error_to_wire(error), None))
             result = error.code
         except Exception as error:
             log.exception("%s failed", method)
             failure = NeumannError(f"{method} failed on this node: {error!r}", remedy="see the node's log")
-            packed = rpc.pack((rpc.ANSWER, call_id, rpc.error_to_wire(failure), None))
+            packed = rpc.pack((rpc.RESPONSE, call_id, rpc.error_to_wire(failure), None))
         finally:
             if type(method) is str and method in ADMINISTRATIVE:
                 log_call(self._caller.name, self._host, method, params, result)

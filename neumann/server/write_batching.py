@@ -61,4 +61,4 @@ class _BatchSink:
         for position, error, result in responses:
             transport, call_id = self._callers[position]
             if not transport.is_closing():
-                transport.write(rpc.pack_small((rpc.ANSWER, call_id, error, result)))
+                transport.write(rpc.pack_small((rpc.RESPONSE, call_id, error, result)))

@@ -3,8 +3,8 @@
 `fetch` brings it into `scratch/install/`. It fetches only the tables that this node lacks; tables with the
 same digest are reused. It also fetches every sealed segment above archived-through, so that this node could
 continue the archive. Everything is verified there. An interrupted fetch continues with what is there and
-verified. `place` then moves it into place with a journaled swap: the old state stays intact until the new one
-is durable, and the vote is not touched.
+verified. `activate` then moves it into place with a journaled swap: the old state stays intact until the new
+one is durable, and the vote is not touched.
 
 The leader serves `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
 """
@@ -84,7 +84,7 @@ async def fetch(
     return FetchedSnapshot(manifest, ordered, done)
 
 
-def place(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
+def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
     """Make a fetched snapshot this node's store and log. The log begins after it, as in a new member; the
     vote stays.
 

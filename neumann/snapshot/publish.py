@@ -32,7 +32,7 @@ from neumann.format import names
 from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 
-ASKED = "asked"
+REQUESTED = "asked"
 """An empty file in a snapshot that was, or may have been, requested. It is pruned later."""
 
 
@@ -62,8 +62,8 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
     disk.make_dirs(paths.snapshots)
     if _is_there(disk, final, manifest):
         _repair_file(disk, paths, manifest)
-        if asked and not disk.exists(f"{final}/{ASKED}"):
-            write_new(disk, f"{final}/{ASKED}", b"")
+        if asked and not disk.exists(f"{final}/{REQUESTED}"):
+            write_new(disk, f"{final}/{REQUESTED}", b"")
             disk.sync_dir(final)
     else:
         building = final + names.TEMPORARY
@@ -73,7 +73,7 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
             name = names.table_name(ref.digest)
             disk.link(f"{paths.store}/{name}", f"{building}/{name}")
         if asked:
-            write_new(disk, f"{building}/{ASKED}", b"")
+            write_new(disk, f"{building}/{REQUESTED}", b"")
         write_new(disk, f"{building}/{names.MANIFEST}", manifest_format.encode(manifest))
         disk.sync_dir(building)
         disk.rename(building, final)
@@ -286,7 +286,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
             if stat.kind == "file" and (names.parse_table(name) or name == names.MANIFEST):
                 size += stat.size_bytes
                 present.add(name)
-    asked = ASKED in listed
+    asked = REQUESTED in listed
     try:
         data = read_file(disk, f"{path}/{names.MANIFEST}")
         manifest = manifest_format.decode(data, f"{path}/{names.MANIFEST}")

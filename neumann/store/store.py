@@ -22,7 +22,7 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
-from neumann.format.table import Version, print_of
+from neumann.format.table import Version, fingerprint_of
 from neumann.store.cache import BlockCache, RowCache
 from neumann.store.deleted import DeletedRanges
 from neumann.store.memtable import FrozenMemtable, Memtable
@@ -91,7 +91,7 @@ class LsmTree:
         newest = self._in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
-        mark = print_of(row)
+        mark = fingerprint_of(row)
         for table in levels.tables:
             peeked = table.peek(row, mark)
             if peeked is COLD:
@@ -122,7 +122,7 @@ class LsmTree:
         newest = self._in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
-        mark = print_of(row)
+        mark = fingerprint_of(row)
         for table in levels.tables:
             newest = table.get(row, mark)
             if newest is not None:

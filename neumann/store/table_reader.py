@@ -78,7 +78,7 @@ class Table:
         self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
 
     def peek(self, key: str, mark: str) -> PeekResult:
-        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.print_of(key)."""
+        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key)."""
         number = bisect_right(self._bounds, key) - 1
         fingerprints = self._fingerprints[number]
         if fingerprints is not None and mark not in fingerprints:
@@ -165,7 +165,7 @@ class Table:
             rows += len(keys)
             tombstones += block.count_tombstones()
             raw_bytes += len(content)
-            fingerprints.append(table_format.prints_of(keys))
+            fingerprints.append(table_format.fingerprints_of(keys))
             if rows != self._index.row_ends[number]:
                 raise Corrupt(f"{where}: the row count does not match the index")
             yield block

@@ -109,7 +109,7 @@ class TableWriter:
         self._append(table_format.encode_block(content))
         self._ends.append(self._written_bytes + self._pending_bytes)
         self._row_ends.append(self._rows)
-        self._fingerprints.append(table_format.prints_of(rows.keys))
+        self._fingerprints.append(table_format.fingerprints_of(rows.keys))
 
     def _append(self, data: bytes) -> None:
         self._pending.append(data)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import prefix_end, row_key, split_row_key, table_end
-from neumann.format.table import Columns, Version, content_bytes, print_of
+from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, sorted_columns
 from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
@@ -65,7 +65,7 @@ class View:
             if version is not None:
                 return version
         if self._tables:
-            mark = print_of(row)
+            mark = fingerprint_of(row)
             for table in self._tables:
                 version = table.get(row, mark)
                 if version is not None:

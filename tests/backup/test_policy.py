@@ -20,7 +20,7 @@ from neumann.backup.policy import (
     BackupItem,
     Contents,
     Keep,
-    Plan,
+    RetentionPlan,
     SegmentItem,
     TimelineItem,
     plan,
@@ -94,7 +94,7 @@ class World:
         )
         self.back_up(verified=False)
 
-    def expire(self, part: float = 1.0) -> Plan:
+    def expire(self, part: float = 1.0) -> RetentionPlan:
         """Delete what goes, or only the first part of it."""
         contents = Contents(
             self.timelines,

@@ -87,7 +87,7 @@ class Peer(asyncio.Protocol):
         error, result = (
             (rpc.error_to_wire(response), None) if isinstance(response, NeumannError) else (None, response)
         )
-        self.transport.write(rpc.pack((rpc.ANSWER, call_id, error, result)))
+        self.transport.write(rpc.pack((rpc.RESPONSE, call_id, error, result)))
 
 
 def writes(*responses: Any) -> Responder:

@@ -35,7 +35,7 @@ class Server(asyncio.Protocol):
         for message in self._unpacker:
             self.heard.append(message)
             if message[0] == rpc.REQUEST and message[2] == "echo":
-                self.transport.write(rpc.pack((rpc.ANSWER, message[1], None, message[3])))
+                self.transport.write(rpc.pack((rpc.RESPONSE, message[1], None, message[3])))
 
 
 @asynccontextmanager

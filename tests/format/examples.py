@@ -39,8 +39,8 @@ from neumann.format.message import (
     Append,
     AppendReply,
     Envelope,
+    MemberReport,
     SnapshotOffer,
-    Status,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -68,7 +68,7 @@ BATCH = command.encode_batch(
         (command.CHECK, "cities", "berlin", (command.VALUE, command.pack_value(1)), None),
     ]
 )
-SEAL = Marker(True, True, "half", 0, b"", Publish.ASKED, 0, 2, NOON_NS, 1_000_000, 3)
+SEAL = Marker(True, True, "half", 0, b"", Publish.REQUESTED, 0, 2, NOON_NS, 1_000_000, 3)
 
 
 def _frames() -> tuple[Frame, ...]:
@@ -90,7 +90,7 @@ ROWS = Columns(
 )
 CONTENT = table.encode_content(ROWS)
 BLOCK = table.encode_block(CONTENT)
-FILTER = table.encode_filter(table.prints_of(ROWS.keys))
+FILTER = table.encode_filter(table.fingerprints_of(ROWS.keys))
 INDEX = Index([ROWS.keys[0]], [len(table.MAGIC) + len(BLOCK)], [len(ROWS.keys)], ROWS.keys[-1])
 TABLE = table.MAGIC + BLOCK + FILTER + table.encode_end(INDEX, 2, 1, len(CONTENT), digest(CONTENT))
 TABLE_REF = manifest.TableRef(digest(CONTENT), 2, 1, len(CONTENT), ROWS.keys[0], ROWS.keys[-1])
@@ -115,7 +115,7 @@ DIVERGED = Diverged("snapshot 3 differs from the majority's", NOON_NS)
 JOURNAL = Journal(
     "restore", (("raft", "aside/20231114T221320Z/raft"),), (("scratch/restore/raft", "raft"),), ("scratch",)
 )
-STATUS = Status(3, NOON_NS, 1 << 30, 2, 4, manifest.layout_digest(MANIFEST), 4, False)
+STATUS = MemberReport(3, NOON_NS, 1 << 30, 2, 4, manifest.layout_digest(MANIFEST), 4, False)
 MARK = SyncMark(5, SEGMENT_HEADER_BYTES, *END, 4, 2, True)
 
 
@@ -205,7 +205,7 @@ def _special(value: Special) -> Example:
     return Example(value, body, read, lambda known: special.encode(known)[1], ((len(body), f"kind {kind}"),))
 
 
-def _message(value: message.Message, frames: bytes = b"", status: Status | None = None) -> Example:
+def _message(value: message.Message, frames: bytes = b"", status: MemberReport | None = None) -> Example:
     envelope = Envelope(CLUSTER, TIMELINE, "n1", STORAGE, value, status)
     data = message.encode(envelope, frames)
     return Example(
@@ -229,7 +229,7 @@ def _read_table(data: bytes) -> tuple[Columns, manifest.TableRef]:
     table.check_magic(data[: table.HEADER_BYTES], "page")
     content = table.decode_content(data[table.HEADER_BYTES : index.ends[0]], "page")
     rows = table.decode_rows(content, "page")
-    assert table.decode_filter(data[index.ends[0] : start], "page") == table.prints_of(rows.keys)
+    assert table.decode_filter(data[index.ends[0] : start], "page") == table.fingerprints_of(rows.keys)
     return rows, footer.ref(index)
 
 
@@ -237,7 +237,7 @@ def _write_table(value: tuple[Columns, manifest.TableRef]) -> bytes:
     rows, ref = value
     content = table.encode_content(rows)
     block = table.encode_block(content)
-    filters = table.encode_filter(table.prints_of(rows.keys))
+    filters = table.encode_filter(table.fingerprints_of(rows.keys))
     index = Index([rows.keys[0]], [table.HEADER_BYTES + len(block)], [len(rows.keys)], rows.keys[-1])
     end = table.encode_end(index, ref.rows, ref.tombstones, len(content), digest(content))
     return table.MAGIC + block + filters + end

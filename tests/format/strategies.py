@@ -14,7 +14,7 @@ from neumann.format.ids import Configuration, LogPoint, Member, Timeline
 from neumann.format.journal import Journal
 from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.manifest import Archiving, Compaction, Manifest, SessionRecord, TableRef, TermGap
-from neumann.format.message import Append, Envelope, Status
+from neumann.format.message import Append, Envelope, MemberReport
 from neumann.format.node_files import Diverged, Identity, SyncMark, Vote
 from neumann.format.restored import Restored
 from neumann.format.segment import SegmentHeader
@@ -108,7 +108,7 @@ journals = st.builds(Journal, text, _moves, _moves, st.lists(text, max_size=2).m
 _EMPTY_APPEND = of(Append, frames=st.just(())).map(lambda m: m._replace(last_index=m.prev_index))
 messages = st.one_of(*(of(cls) for cls in message.Message.__args__ if cls is not Append), _EMPTY_APPEND)
 envelopes = st.builds(
-    Envelope, ids, timelines, text, ids, messages, st.none() | of(Status, snapshot_digest=digests)
+    Envelope, ids, timelines, text, ids, messages, st.none() | of(MemberReport, snapshot_digest=digests)
 )
 
 plain = st.recursive(

@@ -145,5 +145,5 @@ def test_a_body_that_is_no_special_entry_decodes_to_none(kind: Kind, body: bytes
 
 
 def test_a_marker_that_does_not_say_how_true_its_time_is_has_the_bytes_of_level_1() -> None:
-    old = special.Marker(True, True, "half", 0, b"", special.Publish.ASKED, 0, 1)
+    old = special.Marker(True, True, "half", 0, b"", special.Publish.REQUESTED, 0, 1)
     assert special.encode(old) == (Kind.MARKER, bytes.fromhex("98c3c3a468616c6600c400020001"))

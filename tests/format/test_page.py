@@ -186,7 +186,9 @@ def test_fields_of_peer_messages() -> None:
         assert named(fields) == list(zip(cls._fields, types_of(cls), strict=True))[:7]
     status = re.search(r"`\[(start_number.*?)\]`", section("Peer messages"), re.DOTALL)
     assert status is not None
-    assert named(status[1]) == list(zip(message.Status._fields, types_of(message.Status), strict=True))
+    assert named(status[1]) == list(
+        zip(message.MemberReport._fields, types_of(message.MemberReport), strict=True)
+    )
 
 
 def bracketed(title: str) -> list[tuple[str, type]]:

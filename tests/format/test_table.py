@@ -139,4 +139,4 @@ def test_no_index_under_a_good_checksum(content: bytes) -> None:
 def test_each_fingerprint_is_one_character_at_the_position_of_its_row():
     """So many rows have nearly every print, and pairs that UTF-16 would join."""
     rows = [f"t\0{number}" for number in range(200_000)]
-    assert list(table.searchable(table.prints_of(rows))) == list(map(table.print_of, rows))
+    assert list(table.searchable(table.fingerprints_of(rows))) == list(map(table.fingerprint_of, rows))

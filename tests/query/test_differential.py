@@ -12,7 +12,7 @@ import pytest
 
 from neumann.format.times import time_text
 from neumann.store.view import View
-from tests.support.query_state import SECOND_NS, State, ask, rows_of
+from tests.support.query_state import SECOND_NS, State, rows_of, run_query
 
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
@@ -140,7 +140,7 @@ def test_statements(tmp_path: Path, seed: int) -> None:
     nonempty = 0
     for _ in range(150):
         sql, is_ordered = statement(rng)
-        ours = ask(view, sql)
+        ours = run_query(view, sql)
         if ALL in sql:  # its columns are in another order
             sql = sql.replace("*", ", ".join(map(quoted, ours.columns)), 1)
         actual, expected = list(map(repr, ours.rows)), list(map(repr, peer.execute(sql)))
@@ -238,7 +238,7 @@ def test_joins_and_subqueries(tmp_path, seed):
     for _ in range(150):
         sql = join(rng)
         expected = list(peer.execute(sql))
-        assert repr(ask(view, sql).rows) == repr(expected), sql
+        assert repr(run_query(view, sql).rows) == repr(expected), sql
         nonempty += bool(expected)
     assert nonempty > 50
 

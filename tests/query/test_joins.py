@@ -8,7 +8,7 @@ from neumann.errors import BadInput
 from neumann.query import columns
 from neumann.query.statement import warnings_of
 from tests.query.test_statement import Counting
-from tests.support.query_state import State, ask, rows_of
+from tests.support.query_state import State, rows_of, run_query
 
 ROWS = 600
 
@@ -90,7 +90,7 @@ def test_an_index_refuses_no_row_that_the_statement_skips(tmp_path):
     sql = "SELECT COUNT(*) FROM t x JOIN t y ON x.n = y.n WHERE x.key > 'a'"
     assert rows_of(view, f"{sql} AND y.key > 'a'") == [(5,)]
     with pytest.raises(BadInput):
-        ask(view, sql)
+        run_query(view, sql)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,9 @@ def test_a_field_that_using_misses_is_pointed_out(tmp_path):
     state.put("a", "1", {"time": 5})
     state.put("b", "1", {"time": 5})
     view = state.view(tmp_path)
-    missed, meant = (ask(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time"))
+    missed, meant = (
+        run_query(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time")
+    )
     assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
     assert repr(missed) == repr(meant._replace(rows=[(0,)]))
     assert (meant.rows, warnings_of(meant)) == ([(1,)], [])

@@ -16,7 +16,7 @@ from neumann.query import columns
 from neumann.query.columns import COLUMNS_MAX
 from neumann.query.statement import run, warnings_of
 from neumann.store.view import View
-from tests.support.query_state import INDEX, State, ask, nothing, rows_of
+from tests.support.query_state import INDEX, State, nothing, rows_of, run_query
 
 CITIES = {
     "berlin": {"name": "Berlin", "country": "DE", "population": 3_426_354},
@@ -54,15 +54,18 @@ class Counting(View):
 
 
 def test_the_columns_of_a_table(view: View) -> None:
-    result = ask(view, "SELECT * FROM cities WHERE country = 'DE' ORDER BY population")
+    result = run_query(view, "SELECT * FROM cities WHERE country = 'DE' ORDER BY population")
     assert result.columns == ["key", "revision", "time", "name", "country", "population", "Nickname"]
     assert result.rows == [
         ("ulm", 3, "1970-01-01T00:00:03.000000000Z", "Ulm", "DE", 120_451, "the spire"),
         ("berlin", 1, "1970-01-01T00:00:01.000000000Z", "Berlin", "DE", 3_426_354, None),
     ]
     assert result.index == INDEX
-    assert ask(view, "SELECT nickname FROM cities WHERE NAME = 'Ulm'")[:2] == (["Nickname"], [("the spire",)])
-    assert ask(view, "SELECT name FROM cities WHERE 0") == (["name"], [], INDEX)
+    assert run_query(view, "SELECT nickname FROM cities WHERE NAME = 'Ulm'")[:2] == (
+        ["Nickname"],
+        [("the spire",)],
+    )
+    assert run_query(view, "SELECT name FROM cities WHERE 0") == (["name"], [], INDEX)
 
 
 def test_cells(tmp_path: Path) -> None:
@@ -98,7 +101,7 @@ def test_fields_whose_names_are_taken_or_odd(tmp_path: Path) -> None:
     state.put("odd table", "c", {"name": 9, "value": 10})
     state.put("odd table", "d", 11)
     view = state.view(tmp_path)
-    result = ask(view, 'SELECT * FROM "odd table" ORDER BY key')
+    result = run_query(view, 'SELECT * FROM "odd table" ORDER BY key')
     assert result.columns == [
         *("key", "revision", "time", "_key", "_Time", "_", 'with "quotes"', "*", "select", "Name", "value")
     ]
@@ -123,9 +126,9 @@ def test_names_are_resolved_as_if_all_fields_were_known(tmp_path: Path) -> None:
     assert rows_of(view, "SELECT name, entry FROM cities, lists") == [("Ulm", 1)]
     assert rows_of(view, "SELECT 'entry', name FROM cities") == [("entry", "Ulm")]
     with pytest.raises(BadInput, match="ambiguous column name: key"):
-        ask(view, "SELECT key FROM cities, lists")
+        run_query(view, "SELECT key FROM cities, lists")
     with pytest.raises(BadInput, match="no such column: entry; cities has key, revision, time, name, outer"):
-        ask(view, "SELECT entry FROM cities")
+        run_query(view, "SELECT entry FROM cities")
 
 
 def test_a_table_with_more_fields_than_sql_has_columns(tmp_path: Path) -> None:
@@ -134,7 +137,7 @@ def test_a_table_with_more_fields_than_sql_has_columns(tmp_path: Path) -> None:
         state.put("wide", f"{number:05}", {f"f{n}": n for n in range(number, number + 10)})
     view = state.view(tmp_path)
     with pytest.raises(BadInput, match=f"wide .*{COLUMNS_MAX + 10} .*{COLUMNS_MAX}"):
-        ask(view, "SELECT * FROM wide")
+        run_query(view, "SELECT * FROM wide")
     assert rows_of(view, f"SELECT f{COLUMNS_MAX} FROM wide WHERE f{COLUMNS_MAX} > 0") == [(COLUMNS_MAX,)]
     assert rows_of(view, "SELECT COUNT(*) FROM wide") == [(COLUMNS_MAX // 10 + 1,)]
 
@@ -193,16 +196,18 @@ def test_counting_decodes_no_value(many: Counting, monkeypatch: pytest.MonkeyPat
 
 
 def test_rows_are_bounded(many: Counting) -> None:
-    assert len(ask(many, "SELECT key FROM many", rows_max=2000).rows) == 2000
+    assert len(run_query(many, "SELECT key FROM many", rows_max=2000).rows) == 2000
     with pytest.raises(TooLarge, match="more than 1999 rows; LIMIT"):
-        ask(many, "SELECT key FROM many", rows_max=1999)
+        run_query(many, "SELECT key FROM many", rows_max=1999)
 
 
 def test_bytes_are_bounded(view: View) -> None:
     with pytest.raises(TooLarge, match="bytes in 16 rows"):
-        ask(view, f"SELECT zeroblob(1048576) FROM ({' UNION ALL '.join(['SELECT key FROM cities'] * 7)})")
+        run_query(
+            view, f"SELECT zeroblob(1048576) FROM ({' UNION ALL '.join(['SELECT key FROM cities'] * 7)})"
+        )
     with pytest.raises(TooLarge, match="too big"):
-        ask(view, "SELECT LENGTH(randomblob(1000000000))")
+        run_query(view, "SELECT LENGTH(randomblob(1000000000))")
 
 
 @pytest.mark.parametrize(
@@ -242,9 +247,9 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
     state.put("t", "k", {"id": 2**64 - 1, "ids": [2**64 - 1], "other": 1})
     view = state.view(tmp_path)
     with pytest.raises(BadInput, match="18446744073709551615"):
-        ask(view, "SELECT id FROM t")
+        run_query(view, "SELECT id FROM t")
     with pytest.raises(BadInput, match="beyond the 64 bits"):
-        ask(view, "SELECT other FROM t WHERE id > 1")
+        run_query(view, "SELECT other FROM t WHERE id > 1")
     assert rows_of(view, "SELECT ids, other FROM t") == [("[18446744073709551615]", 1)]
 
 
@@ -284,7 +289,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
 )
 def test_refusals(view: View, sql: str, message: str) -> None:
     with pytest.raises(BadInput) as refused:
-        ask(view, sql)
+        run_query(view, sql)
     assert message in str(refused.value)
 
 
@@ -294,7 +299,7 @@ def test_a_comment_behind_the_statement_is_none(view: View) -> None:
 
 def test_an_empty_store() -> None:
     with pytest.raises(BadInput, match="there is no table cities; no table has a row here"):
-        ask(View({}, (), ()), "SELECT * FROM cities")
+        run_query(View({}, (), ()), "SELECT * FROM cities")
 
 
 def test_tables_that_differ_only_in_case(tmp_path: Path) -> None:
@@ -303,7 +308,7 @@ def test_tables_that_differ_only_in_case(tmp_path: Path) -> None:
         state.put(table, "ulm", {"name": table})
     view = state.view(tmp_path)
     with pytest.raises(BadInput, match="Cities, cities"):
-        ask(view, "SELECT COUNT(*) FROM CITIES")
+        run_query(view, "SELECT COUNT(*) FROM CITIES")
     assert rows_of(view, "SELECT COUNT(*) FROM OTHER") == [(1,)]
     assert rows_of(view, "SELECT revision FROM cities") == [(2,)]
     assert rows_of(view, 'SELECT revision FROM "Cities"') == [(1,)]
@@ -327,7 +332,7 @@ def test_tables_whose_names_sql_reads_otherwise(tmp_path: Path) -> None:
         assert rows_of(view, f'SELECT name FROM "{quoted}"') == [(table,)]
     for table in ("a.b", "main.c"):
         with pytest.raises(BadInput, match=f'{table} needs quotes; write "{table}"'):
-            ask(view, f"SELECT name FROM {table}")
+            run_query(view, f"SELECT name FROM {table}")
 
 
 def test_fields_that_differ_only_in_case(tmp_path: Path) -> None:
@@ -337,12 +342,12 @@ def test_fields_that_differ_only_in_case(tmp_path: Path) -> None:
     state.put("t", "b", {"Name": 2, "name": 3})
     state.put("t", "c", {"name": 4})
     view = state.view(tmp_path)
-    result = ask(view, "SELECT * FROM t ORDER BY key")
+    result = run_query(view, "SELECT * FROM t ORDER BY key")
     assert result.columns[3:] == ["Name", "name", "other"]
     assert [row[3:] for row in result.rows] == [(1, None, 0), (2, 3, None), (None, 4, None)]
     assert rows_of(view, "SELECT name FROM t WHERE key = 'b'") == [(3,)]
     assert rows_of(view, "SELECT Name FROM t WHERE key = 'b'") == [(2,)]
-    both = ask(view, "SELECT Name, \"name\", 'name' FROM t WHERE key = 'b' AND name > 0 -- name")
+    both = run_query(view, "SELECT Name, \"name\", 'name' FROM t WHERE key = 'b' AND name > 0 -- name")
     assert both[:2] == (["Name", "name", "'name'"], [(2, 3, "name")])
     assert rows_of(view, "SELECT name, * FROM t WHERE key = 'b'")[0][0] == 3
     assert rows_of(view, "SELECT NAME FROM t WHERE key <> 'b' ORDER BY key") == [(1,), (4,)]
@@ -370,7 +375,7 @@ def test_other_tables_cost_nothing(tmp_path: Path) -> None:
 )
 def test_invalid_parameters(view: View, params: Any, message: str) -> None:
     with pytest.raises(BadInput, match=message):
-        ask(view, "SELECT :a" if isinstance(params, dict) else "SELECT ?", params)
+        run_query(view, "SELECT :a" if isinstance(params, dict) else "SELECT ?", params)
 
 
 def test_parameters(view: View) -> None:
@@ -390,7 +395,7 @@ def test_a_corrupt_table_file_is_reported(tmp_path: Path) -> None:
         content[30] ^= 1
         path.write_bytes(content)
     with pytest.raises(Corrupt):
-        ask(view, "SELECT COUNT(*) FROM t")
+        run_query(view, "SELECT COUNT(*) FROM t")
 
 
 def test_without_apsw_the_error_names_the_extra() -> None:
@@ -420,14 +425,14 @@ def test_text_that_is_not_utf_8(view):
     assert rows_of(view, "SELECT CAST(printf('%.2s', 'Zürich') AS BLOB)") == [(b"Z\xc3",)]
     for sql in ("SELECT printf('%.2s', 'Zürich')", "SELECT json_extract('{}', 'a' || x'ff')"):
         with pytest.raises(BadInput):
-            ask(view, sql)
+            run_query(view, sql)
 
 
 def test_a_column_is_named_as_it_was_written(view):
     column = "(key, 1) IN (SELECT 'ulm', 1)"
-    assert ask(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")[:2] == ([column], [(1,)])
-    assert ask(view, "SELECT (1, 2) IN (SELECT 1, 2)").columns == ["(1, 2) IN (SELECT 1, 2)"]
-    assert ask(view, f"SELECT {column} FROM cities WHERE{column}AND 1").rows == [(1,)]
+    assert run_query(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")[:2] == ([column], [(1,)])
+    assert run_query(view, "SELECT (1, 2) IN (SELECT 1, 2)").columns == ["(1, 2) IN (SELECT 1, 2)"]
+    assert run_query(view, f"SELECT {column} FROM cities WHERE{column}AND 1").rows == [(1,)]
 
 
 @pytest.mark.parametrize(
@@ -447,4 +452,4 @@ def test_a_hidden_field_is_pointed_out(tmp_path, sql, hidden):
     state.put("events", "1", {"what": "login", "key": "its own", "nested": {"revision": 1}})
     state.put("events", "2", {"what": "logout", "Time": "2020"})
     state.put("other", "1", {"what": "time"})
-    assert [warning.split()[-1] for warning in warnings_of(ask(state.view(tmp_path), sql))] == hidden
+    assert [warning.split()[-1] for warning in warnings_of(run_query(state.view(tmp_path), sql))] == hidden

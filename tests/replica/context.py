@@ -8,7 +8,7 @@ from neumann.errors import DiskFull, NeumannError, Unavailable
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Incarnation
 from neumann.format.manifest import Manifest
-from neumann.format.message import Message, Status
+from neumann.format.message import MemberReport, Message
 from neumann.format.names import Paths
 from neumann.format.special import Special
 from neumann.replica.context import Context, IoThreads
@@ -49,7 +49,7 @@ class LoneContext(Context):
     def write_gate(self) -> NeumannError | None:
         return None
 
-    def status(self) -> Status:
+    def status(self) -> MemberReport:
         raise Unavailable("nobody is asked")
 
     def silent_ns(self, node_id: str) -> int:

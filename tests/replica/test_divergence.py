@@ -181,7 +181,7 @@ async def test_a_failed_replica_stops_its_scrub(tmp_path: Path) -> None:
         replica = _replica_of(node)
         await write_rows(node, range(100))
         await node.snapshot()
-        replica.scrub.ask()
+        replica.scrub.request()
         await until(lambda: bool(replica.scrub.progress.scope), "a pass is under way")
         replica.diverged("snapshot 7 differs from the majority's")
         await until(lambda: not replica.scrub.progress.running, "it has ended")

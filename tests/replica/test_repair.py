@@ -368,12 +368,12 @@ async def test_a_scrub_that_is_requested_during_the_start_is_made(tmp_path: Path
         assert node.replica is not None
         replica = node.replica
         scrub = Scrub(replica, replica.repair, replica.scrub._corrupt_files, is_urgent=False)
-        scrub.ask()
+        scrub.request()
         scrub.start()
         try:
             await until(lambda: not scrub.progress.running, "the scrub has ended")
             assert scrub.describe()["files"] > 0
-            scrub.ask()
+            scrub.request()
             await until(lambda: not scrub.progress.running, "the next one too")
         finally:
             await scrub.stop()

@@ -31,7 +31,7 @@ from neumann.errors import (
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.command import row_key
-from neumann.format.table import prints_of
+from neumann.format.table import fingerprints_of
 from neumann.restore.plan import Plan, Request, plan_restore
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in, segment_files
 from tests.support.restores import restore
@@ -323,7 +323,7 @@ class CopiesRot(RealDisk):
     [
         lambda _: 3,
         lambda data: data.index(b"rotten"),
-        lambda data: data.rindex(prints_of([row_key("t", "rotten")])),
+        lambda data: data.rindex(fingerprints_of([row_key("t", "rotten")])),
         lambda data: len(data) - 20,
     ],
     ids=["magic", "row", "filter", "footer"],

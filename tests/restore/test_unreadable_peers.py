@@ -88,7 +88,7 @@ async def test_a_tls_mismatch_blocks_a_restore(tmp_path, tls, server, client):
 
 
 def response(error, result):
-    return rpc.pack((rpc.ANSWER, 1, error and rpc.error_to_wire(error), result))
+    return rpc.pack((rpc.RESPONSE, 1, error and rpc.error_to_wire(error), result))
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from neumann.server.http_fast_path import _read_head
 from neumann.server.tokens import parse_tokens
 from tests.server.conftest import serving
 from tests.support.cli import Server
-from tests.support.query_state import State, ask
+from tests.support.query_state import State, run_query
 
 SEEDS = range(3)
 FLOOD_BYTES = 100_000
@@ -133,7 +133,7 @@ def parsers(tmp_path_factory):
     state = State()
     state.put("t", "k", {"a": 1})
     view, limits = state.view(tmp_path_factory.mktemp("view")), command.Limits()
-    ask(view, SQL.decode())
+    run_query(view, SQL.decode())
     return {
         "json": (lambda data: values.to_json(values.from_json(values.parse(data))), [VALUE], JSON_PARTS),
         "command": (lambda data: command.check(data, limits), [PUT, BATCH], PACKED_PARTS),
@@ -145,7 +145,7 @@ def parsers(tmp_path_factory):
         "session": (command.session_of, [PUT[:6] + b"\xc0"], PACKED_PARTS),
         "stream": (read_stream, [rpc.pack([0, 1, "write", [PUT]])], PACKED_PARTS),
         "peer": (message.decode, [rpc.pack([b"c", 1, 2, "n1", b"s", 0, [1], None, b""])], PACKED_PARTS),
-        "sql": (lambda data: ask(view, data.decode()), [SQL, b"SELECT key FROM t -- "], SQL_PARTS),
+        "sql": (lambda data: run_query(view, data.decode()), [SQL, b"SELECT key FROM t -- "], SQL_PARTS),
         "head": (_read_head, [b"Host: x\r\nA:\x80"], [b" ", b"\t", b":", b"a", b"\r\n", b"\x80"]),
         "tokens": (
             lambda data: parse_tokens(data.decode(), "tokens"),

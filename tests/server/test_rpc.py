@@ -15,7 +15,7 @@ import pytest
 
 from neumann.format import command, limits, rpc
 from neumann.format import message as message_format
-from neumann.format.message import Append, AppendReply, Envelope, Status, TimeoutNow, VoteRequest
+from neumann.format.message import Append, AppendReply, Envelope, MemberReport, TimeoutNow, VoteRequest
 from neumann.machine.outcome import Outcome
 from neumann.node.node import Node
 from neumann.server import rpc as rpc_server
@@ -67,7 +67,7 @@ class Wire:
         """Send one request; returns (error, result)."""
         self.send((rpc.REQUEST, 7, method, params))
         response = await self.response()
-        assert response is not None and response[:2] == (rpc.ANSWER, 7)
+        assert response is not None and response[:2] == (rpc.RESPONSE, 7)
         return response[2:]
 
 
@@ -159,7 +159,7 @@ async def test_every_request_gets_a_response(dial: Dial, method: object, params:
 def _peer_messages(node: Node) -> list[bytes]:
     assert node.replica is not None
     own = node.replica.identity
-    status = Status(1, "now", None, 1, 0, b"", -1, 7)  # type: ignore[arg-type]
+    status = MemberReport(1, "now", None, 1, 0, b"", -1, 7)  # type: ignore[arg-type]
     invalid: list[Any] = [
         VoteRequest("x", None, 0, False, False),  # type: ignore[arg-type]
         VoteRequest(-5, 0, 0, False, True),
@@ -306,7 +306,7 @@ async def test_single_writes_of_many_connections(
     await wires[0].close()
     for number in (1, 4, 5, 6):
         response, row = await wires[number].response(), await node.get("t", str(number))
-        assert row is not None and response == (rpc.ANSWER, 100 + number, None, (row[1], Outcome.APPLIED))
+        assert row is not None and response == (rpc.RESPONSE, 100 + number, None, (row[1], Outcome.APPLIED))
     assert (await wires[2].response())[2][0] == "bad_input"
     assert (await wires[3].response())[3][1] == Outcome.CONDITION_FAILED
     assert (len(runs) < len(raws)) == (many == 1)

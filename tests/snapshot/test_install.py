@@ -130,7 +130,7 @@ def test_a_joiner_gets_tables_segments_and_a_log_after_them(leader: Leader) -> N
     offer = SnapshotOffer(1, point.index, point.term, point.chain, 1)
     fetched = fetch(leader, disk, offer, progress=lambda done, total: seen.append((done, total)))
     assert seen[-1][0] == seen[-1][1] == fetched.bytes == leader.bytes_sent
-    install.place(disk, JOINER, fetched, SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, manifest)
     assert len([n for n in disk.list(JOINER.wal) if n in fetched.segments]) == 2
     never = empty_base("n2", "h2", b"2" * 16, 1, b"x" * 16, 1, 1024)
@@ -159,7 +159,7 @@ def test_every_crash_point_of_placing(leader: Leader) -> None:
             disk = base.fork()
             disk.crash_at = disk.operations + step
             try:
-                install.place(disk, JOINER, fetched, SEGMENT_BYTES)
+                install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
             except SimCrash:
                 disk = disk.crash(random.Random(step))
                 renames.finish(disk, JOINER)
@@ -172,7 +172,7 @@ def test_every_crash_point_of_placing(leader: Leader) -> None:
                 check_installed(disk, manifest)
             assert disk.exists(JOINER.vote) is with_old_log
             again = fetch(leader, disk)
-            install.place(disk, JOINER, again, SEGMENT_BYTES)
+            install.activate(disk, JOINER, again, SEGMENT_BYTES)
             check_installed(disk, manifest)
     assert steps > 40
 
@@ -189,7 +189,7 @@ def test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again(leader: L
     assert sent > 0
     fetched = fetch(leader, disk)
     assert fetched.bytes < sent + fetched.bytes == leader.bytes_sent
-    install.place(disk, JOINER, fetched, SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
 
@@ -219,13 +219,13 @@ def test_an_interrupted_file_is_continued_even_after_a_power_failure(
             break
     assert 2 < rounds < 100
     assert whole <= leader.bytes_sent <= whole + rounds * 3 * 200, "but for chunks beside a lost one"
-    install.place(disk, JOINER, fetched, SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
 
 def check_after_power_failure(leader: Leader, disk: SimDisk, fetched: install.FetchedSnapshot) -> None:
     """Install after a power failure: every byte of the tables and of the log is on the disk."""
-    install.place(disk, JOINER, fetched, SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     assert fetched.segments
     for seed in range(4):
         after = disk.fork().crash(random.Random(seed))
@@ -298,7 +298,7 @@ def test_a_file_that_fails_its_check_is_fetched_again(leader: Leader) -> None:
     write_new(disk, f"{scratch}/{name}.tmp", b"debris")
     with pytest.raises(Corrupt):
         fetch(leader, disk)
-    install.place(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
 
@@ -324,7 +324,7 @@ def test_a_table_that_rotted_here_gives_way_to_the_one_that_was_fetched(leader: 
     name = names.table_name(manifest.tables[0].digest)
     write_new(disk, f"{JOINER.store}/{name}", read_file(disk, f"{leader.cluster.paths.store}/{name}"))
     disk.flip(f"{JOINER.store}/{name}", 20, 3)
-    install.place(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
+    install.activate(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
     check_installed(disk, manifest)
     assert not [left for left in disk.list(JOINER.store) if left.endswith(names.TEMPORARY)]
 

@@ -20,8 +20,8 @@ from neumann.format.table import (
     Columns,
     Version,
     encode_filter,
-    print_of,
-    prints_of,
+    fingerprint_of,
+    fingerprints_of,
 )
 from neumann.store.cache import BlockCache
 from neumann.store.memtable import sorted_columns
@@ -40,11 +40,11 @@ def write(directory: Path, rows: Rows, block_bytes: int = 256) -> tuple[TableRef
 
 
 def get(table: Table, row: str) -> Version | None:
-    return table.get(row, print_of(row))
+    return table.get(row, fingerprint_of(row))
 
 
 def peek(table: Table, row: str) -> PeekResult:
-    return table.peek(row, print_of(row))
+    return table.peek(row, fingerprint_of(row))
 
 
 def test_every_row_is_found_and_no_other(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
     """It would hide existing rows, and its own checksum is right."""
     rows = some_rows(random.Random(9), 40)
     ref, path = write(tmp_path, rows, 100_000)
-    data, prints = path.read_bytes(), prints_of(sorted(rows))
+    data, prints = path.read_bytes(), fingerprints_of(sorted(rows))
     other = encode_filter(bytes(len(prints)))
     path.write_bytes(data.replace(encode_filter(prints), other))
     table = Table(DISK, str(path), ref)
@@ -217,7 +217,7 @@ def test_a_corrupt_filter_rules_nothing_out(tmp_path: Path) -> None:
     rows = some_rows(random.Random(9), 40)
     ref, path = write(tmp_path, rows, 100_000)
     data = bytearray(path.read_bytes())
-    data[data.index(prints_of(sorted(rows)))] ^= 1
+    data[data.index(fingerprints_of(sorted(rows)))] ^= 1
     path.write_bytes(data)
     with pytest.raises(Corrupt, match="the filter fails its checksum"):
         get(Table(DISK, str(path), ref), min(rows))

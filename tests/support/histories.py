@@ -242,7 +242,9 @@ class Cluster:
 
     def snapshot(self, backup: str = "") -> Manifest:
         """Publish a snapshot at a marker. With `backup`, copy it there as rsync would."""
-        written = self.write_special(special.Marker(seal=True, snapshot=True, publish=special.Publish.ASKED))
+        written = self.write_special(
+            special.Marker(seal=True, snapshot=True, publish=special.Publish.REQUESTED)
+        )
         self.copy_archive()
         last = self.log.last
         rows = {

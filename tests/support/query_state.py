@@ -58,11 +58,11 @@ def nothing() -> None:
     """A check that never ends a query."""
 
 
-def ask(view: View, sql: str, params: Params = (), rows_max: int = 10_000) -> QueryResult:
+def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000) -> QueryResult:
     """Run one statement without a time limit."""
     return run(view, INDEX, sql, params, rows_max=rows_max, check=nothing)
 
 
 def rows_of(view: View, sql: str, params: Params = ()) -> list[Any]:
     """Run one statement; returns only its rows."""
-    return ask(view, sql, params).rows
+    return run_query(view, sql, params).rows
