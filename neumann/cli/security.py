@@ -38,7 +38,8 @@ def insecure_settings(config: Config) -> list[str]:
             warnings.append(f"insecure = true: {who} {text}")
     for path in filter(None, (own.token_file, own.tls_key_file, config.backup.encryption_key_file)):
         with contextlib.suppress(OSError):  # check_files reports that it can't be read
-            if os.stat(path).st_mode & 0o077:
+            mode = os.stat(path).st_mode & 0o777
+            if mode & 0o077 and mode != 0o440:  # a mounted secret is root's, and is read through its group
                 warnings.append(f"other users can read {path}: chmod 600 {path}")
     if own.token_file:
         with contextlib.suppress(OSError), open(own.token_file, "rb") as file:

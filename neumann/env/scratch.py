@@ -14,7 +14,11 @@ _MEMORY_BYTES = 64 * 1024 * 1024
 
 def scratch_directory() -> AbstractContextManager[str]:
     """A private directory that is removed when the `with` block ends."""
-    return tempfile.TemporaryDirectory(prefix="neumann-", dir=_root())
+    try:
+        return tempfile.TemporaryDirectory(prefix="neumann-", dir=_root())
+    except OSError as error:
+        text = f"{error.strerror} (set TMPDIR to a writable directory with disk space for a copy of the data)"
+        raise OSError(error.errno, text, _root()) from error
 
 
 def _root() -> str:

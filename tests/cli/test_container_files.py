@@ -1,0 +1,25 @@
+"""Messages fit a container: its secrets are mounted, and its root is read-only."""
+
+from dataclasses import replace
+
+import pytest
+
+from neumann.cli.security import insecure_settings
+from neumann.config import Config, SecurityConfig
+from neumann.env.scratch import scratch_directory
+
+
+@pytest.mark.parametrize(("mode", "warnings"), [(0o440, 0), (0o400, 0), (0o444, 1), (0o660, 1)])
+def test_a_mounted_secret_needs_no_chmod(tmp_path, mode, warnings):
+    token = tmp_path / "token"
+    token.write_text("0123456789abcdef\n")
+    token.chmod(mode)
+    config = replace(Config(), security=SecurityConfig(token_file=str(token)))
+    assert len(insecure_settings(config)) == warnings
+
+
+def test_unusable_temporary_space_names_the_variable(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    with pytest.raises(OSError, match="TMPDIR") as raised:
+        scratch_directory()
+    assert raised.value.filename == str(tmp_path / "missing")
