@@ -149,12 +149,17 @@ groups:
             "Restore to a point in time".
 
       # --- corruption ----------------------------------------------------------------------------
-      # `increase` misses the first count of a label, because the series begins with it. Hence the second half.
+      # `increase` misses the first count of a label, because the series begins with it. Hence the rest:
+      # a series is new if a successful scrape lacked it an hour ago, or if its process is younger than that.
       - alert: NeumannDamageNotMended
         expr: >-
           increase(neumann_corruption_total{outcome="unrepaired"}[1h]) > 0
           or (neumann_corruption_total{outcome="unrepaired"}
-          unless neumann_corruption_total{outcome="unrepaired"} offset 1h)
+          unless neumann_corruption_total{outcome="unrepaired"} offset 1h
+          unless (last_over_time(neumann_corruption_total{outcome="unrepaired"}[1d] offset 1h)
+          unless on (job, instance) up offset 1h == 1))
+          or (neumann_corruption_total{outcome="unrepaired"}
+          and on (job, instance) time() - process_start_time_seconds < 3600)
         for: 0m
         labels: {severity: critical}
         annotations:
@@ -166,7 +171,11 @@ groups:
         expr: >-
           increase(neumann_corruption_total{outcome!="unrepaired"}[1h]) > 0
           or (neumann_corruption_total{outcome!="unrepaired"}
-          unless neumann_corruption_total{outcome!="unrepaired"} offset 1h)
+          unless neumann_corruption_total{outcome!="unrepaired"} offset 1h
+          unless (last_over_time(neumann_corruption_total{outcome!="unrepaired"}[1d] offset 1h)
+          unless on (job, instance) up offset 1h == 1))
+          or (neumann_corruption_total{outcome!="unrepaired"}
+          and on (job, instance) time() - process_start_time_seconds < 3600)
         for: 0m
         labels: {severity: warning}
         annotations:

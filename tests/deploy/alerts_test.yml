@@ -152,3 +152,21 @@ tests:
         eval_time: 160m
         exp_samples:
           - {labels: '{alertname="NeumannDamageMended",kind="segment"}', value: 1}
+
+  - name: missed scrapes do not bring an old corruption back, and do not hide a new one after a restart
+    interval: 1m
+    input_series:
+      - {series: 'up{job="neumann",instance="n1"}', values: 1x199 0x29 1x120}
+      - series: neumann_corruption_total{job="neumann",instance="n1",kind="table",outcome="unrepaired"}
+        values: 1x199 stale _x29 1x120
+      - series: neumann_corruption_total{job="neumann",instance="n1",kind="table",outcome="repaired"}
+        values: 1x199 stale _x29 1x120
+      - {series: 'up{job="neumann",instance="n2"}', values: 1x99 0x129 1x120}
+      - {series: 'process_start_time_seconds{job="neumann",instance="n2"}', values: _x230 13800x120}
+      - series: neumann_corruption_total{job="neumann",instance="n2",kind="table",outcome="unrepaired"}
+        values: 1x99 stale _x129 1x120
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{kind="table"}[2h]))
+        eval_time: 315m
+        exp_samples:
+          - {labels: '{instance="n2"}', value: 1}
