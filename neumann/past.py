@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Self
 
+import neumann.upgrade_guard  # noqa: F401
 from neumann.client.arguments import text
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
+import neumann.upgrade_guard  # noqa: F401
 from neumann.backends.location import resolve
 from neumann.backup.access import opened
 from neumann.backup.admission import refuse_clear_text

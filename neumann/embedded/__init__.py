@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import neumann.upgrade_guard  # noqa: F401
+
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:

@@ -16,7 +16,7 @@ import neumann
 import neumann.sync
 from tests.procedures.test_upgrade import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until
-from tests.support.cluster import BIN, Cluster, must
+from tests.support.cluster import BIN, Cluster, must, run
 
 _PICKLED = """
 import dataclasses, json, typing
@@ -111,12 +111,14 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
         app("db._run(db._store._operation('backup_now', {}))")
         until(lambda: "expire: 0 files deleted" in log.read_text(), "a backup was verified and expired")
         until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
-        assert node_pid(data) == old_pid
+        assert run([BIN / "neumann-admin", "status", "--data-dir", data]).code != 0
+        assert app("db.get('t', 'replaced').value") == 1 and node_pid(data) == old_pid
 
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
         assert node_pid(data) != old_pid and app("neumann.__version__") == "0.3.0"
         until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
+        must([BIN / "neumann-admin", "status", "--data-dir", data])
         app("db.close()")
     assert restored_rows(repository, tmp_path / "restored") == {"before": 0, "replaced": 1, "restarted": 2}
 
@@ -134,3 +136,22 @@ shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
 print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}}}, is_idle=True)))
 """
     assert must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)}) == "{}\n"
+
+
+def test_late_imports_are_refused_except_for_the_backends(old):
+    script = f"""
+import importlib, shutil
+import neumann.backends.router, neumann.client, neumann.server
+shutil.rmtree({str(old.directory / "neumann")!r})
+shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
+for name in ("ssh", "s3", "encrypted"):
+    importlib.import_module("neumann.backends." + name)
+for name in ("embedded", "repository", "past", "client.backup", "server.admin"):
+    try:
+        importlib.import_module("neumann." + name)
+    except ModuleNotFoundError as error:
+        assert error.name.startswith("neumann 0.3.0")
+        print(name)
+"""
+    refused = must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)}).split()
+    assert refused == ["embedded", "repository", "past", "client.backup", "server.admin"]
