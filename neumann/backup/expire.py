@@ -78,7 +78,7 @@ def expire(
     if not confirm:
         return prepared.expiry
     remember_log(repository, catalog)  # first, so that the second inventory reads no segment again
-    deleted = _handle_ready(repository, prepared, keep, clock, running, progress)
+    deleted = _execute(repository, prepared, keep, clock, running, progress)
     return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
 
 
@@ -116,7 +116,7 @@ def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt:
     repository.write_record(MARKED, f"{repository.token.hex()}-{now_ns}", record)
 
 
-def _handle_ready(
+def _execute(
     repository: RepositoryFiles,
     prepared: Prepared,
     keep: Keep,

@@ -216,7 +216,7 @@ class Host:
             if self._was_full:
                 self.on_disk = await self.io_thread.run(self._finish_and_look)
                 self._was_full = False
-            return await self._handle_ready(reports)
+            return await self._execute(reports)
         except (DiskFull, OSError) as error:
             if not is_full(error):
                 raise
@@ -232,7 +232,7 @@ class Host:
             log.error("%s; %s", decision.reason, decision.remedy)
         self.decision = decision
 
-    async def _handle_ready(self, reports: dict[str, PeerReport]) -> bool:
+    async def _execute(self, reports: dict[str, PeerReport]) -> bool:
         on_disk, self._reports = self.on_disk, reports
         self._check_state(is_led=any(report.leader for report in reports.values()))
         decision = self._decide(reports, on_disk)
