@@ -257,6 +257,9 @@ class BackupConfig:
         "directory, host:path or s3:// where the cluster archives its log and stores its automatic backups",
         reload=True,
     )
+    restore_if_missing: bool = setting(
+        False, "restore the latest state from `protect` when every node in `peers` reports that it has none"
+    )
     backup_every: float = setting(
         86_400.0,
         "time between the backups that the leader takes, verifies and expires with `protect`; 0: none",
@@ -418,6 +421,8 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
     if node.peers.get(node.id, node.advertise) != node.advertise:
         what = f"names {node.id} at {node.peers[node.id]}, but advertise is {node.advertise}"
         yield "node", "peers", what, "make them the same"
+    if config.backup.restore_if_missing and not config.backup.protect:
+        yield "backup", "restore_if_missing", "needs protect", "name the repository to restore from"
     if raft.election_timeout_ms < 3 * raft.heartbeat_ms:
         what = f"{raft.election_timeout_ms} is less than three heartbeats of {raft.heartbeat_ms} ms"
         yield "raft", "election_timeout_ms", what, "an election must not start because one heartbeat is late"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from neumann.config import Config
 from neumann.env.tls import tls_of
 from neumann.format.names import Paths
-from neumann.node import startup
+from neumann.node import restoring, startup
 from neumann.node.formation import Formation
 from neumann.runtime import real_env
 
@@ -18,8 +18,15 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     reports = await formation.probe()
     peers = formation.peers
     decision = startup.decide(
-        on_disk, config.node.id, peers, reports, bootstrap=bootstrap, repo=config.backup.repo
+        on_disk,
+        config.node.id,
+        peers,
+        reports,
+        bootstrap=bootstrap,
+        repo=config.backup.repo,
+        restores=config.backup.restore_if_missing,
     )
+    decision = restoring.check_repository(env, config, decision, bootstrap=bootstrap)
     formation.close()
     await env.net.close()
     lines = [f"here: {_disk_text(on_disk)}"]

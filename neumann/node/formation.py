@@ -43,7 +43,7 @@ class Formation:
 
     def __init__(self, env: Env, config: Config, paths: Paths, start_number: int) -> None:
         self._env = env
-        self._config = config
+        self.config = config
         self._paths = paths
         self._start_number = start_number
         self._io_thread = env.io_thread("formation")
@@ -57,7 +57,7 @@ class Formation:
     @property
     def peers(self) -> Mapping[str, str]:
         """The addresses of the other configured nodes, by node id."""
-        own = self._config.node
+        own = self.config.node
         return {node_id: address for node_id, address in own.peers.items() if node_id != own.id}
 
     # --- probes and reports ----------------------------------------------------------------------
@@ -77,7 +77,7 @@ class Formation:
     async def _probe_one(self, node_id: str, address: str) -> PeerReport | None:
         try:
             response = await self._env.net.call(address, "who", [], _PROBE_TIMEOUT_S)
-            report = _parse_report(response, self._config.node.id)
+            report = _parse_report(response, self.config.node.id)
         except NeumannError:
             return None
         except (LookupError, TypeError, ValueError) as error:
@@ -92,7 +92,7 @@ class Formation:
         self, on_disk: DiskState, replica: Replica | None, *, serves: bool, is_ending: bool
     ) -> dict[str, Any]:
         """This node's response to `who`."""
-        own = self._config.node
+        own = self.config.node
         leader = replica.raft.leader if replica is not None and replica.failure is None else ""
         history = replica.manifest.history if replica is not None else on_disk.history
         sole = on_disk.sole_voter
@@ -119,6 +119,7 @@ class Formation:
             "whole": on_disk.intact,
             "given_up": _given_up_to_wire(on_disk.given_up) if replica is None else None,
             "log_alone": replica is None and on_disk.log_alone,
+            "is_empty": replica is None and on_disk.is_empty,
             "ended": is_ending or (replica is not None and replica.state.ended is not None),
         }
 
@@ -138,7 +139,7 @@ class Formation:
 
     async def form(self) -> None:
         """Create a new, empty cluster with this node as the only voter."""
-        env, own = self._env, self._config.node
+        env, own = self._env, self.config.node
         manifest = adopt.empty_base(
             own.id,
             own.advertise,
@@ -146,7 +147,7 @@ class Formation:
             env.clock.wall_ns(),
             env.entropy.token(ID_BYTES),
             int.from_bytes(env.entropy.token(8), "big"),
-            self._config.store.block_bytes,
+            self.config.store.block_bytes,
         )
 
         await self._io_thread.run(
@@ -156,7 +157,7 @@ class Formation:
                 manifest,
                 own.id,
                 self._storage_id,
-                self._config.wal.segment_bytes_max,
+                self.config.wal.segment_bytes_max,
                 0,
             )
         )
@@ -164,8 +165,8 @@ class Formation:
 
     async def adopt(self) -> None:
         """Continue with the data in this directory, as a new timeline with this node as the only voter."""
-        own = self._config.node
-        voter = adopt.SoleVoter(own.id, own.advertise, self._config.wal.segment_bytes_max)
+        own = self.config.node
+        voter = adopt.SoleVoter(own.id, own.advertise, self.config.wal.segment_bytes_max)
         adopted = await self._io_thread.run(
             lambda: adopt.adopt(
                 self._env,
@@ -193,7 +194,7 @@ class Formation:
 
     async def _announce(self, leader: PeerReport) -> int:
         """Get into the leader's configuration, and return the leader's term."""
-        own = self._config.node
+        own = self.config.node
         params: list[object] = [own.id, self._storage_id, own.advertise]
         try:
             response = await self._env.net.call(
@@ -243,8 +244,8 @@ class Formation:
 
     def _settle(self, fetched: install.FetchedSnapshot, term: int) -> None:
         """Make the fetched snapshot this node's state. The vote record comes last."""
-        disk, own = self._env.disk, self._config.node
-        install.activate(disk, self._paths, fetched, self._config.wal.segment_bytes_max)
+        disk, own = self._env.disk, self.config.node
+        install.activate(disk, self._paths, fetched, self.config.wal.segment_bytes_max)
         adopt.write_vote(disk, self._paths, fetched.manifest, own.id, self._storage_id, term)
 
     def close(self) -> None:
@@ -286,6 +287,8 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         given_up=_given_up(response.get("given_up")),
         ended=response.get("ended") is True,
         log_alone=response.get("log_alone") is True,
+        is_empty=response.get("is_empty") is True,
+        repository=tuple(map(str, response.get("repository", ()))),
     )
 
 

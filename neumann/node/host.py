@@ -33,16 +33,14 @@ from neumann.errors import (
     StorageFailed,
     Unavailable,
 )
-from neumann.format import names
 from neumann.format.history import History
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.status import Problem
-from neumann.node import rejoin, status
+from neumann.node import rejoin, restoring, status
 from neumann.node.directory import DataDirectory
 from neumann.node.formation import Formation
-from neumann.node.quorum_loss import run_stopped
 from neumann.node.split_brain import TimelineGuard
 from neumann.node.startup import (
     Action,
@@ -69,6 +67,7 @@ log = logging.getLogger(__name__)
 
 _PROBE_INTERVAL_S = 0.25
 _REPOSITORY_RETRY_S = 5.0
+_RESTORE_AGAIN_S = 20.0  # each attempt may download the whole backup
 _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _INSTALL_AGAIN_S = 1.0
 _AUDIT_S = 60.0
@@ -95,6 +94,8 @@ class Host:
         self.protector: Protector | None = None
         self.decision = Decision(Action.WAIT, "starting")
         self.on_disk = DiskState()
+        self.was_in_service = False
+        """It started as a member, or has been ready since (node/readiness.py)."""
         self.formation = Formation(env, config, self.paths, env.entropy.randrange(1 << 32))
         self.io_thread = env.io_thread("node")
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -121,6 +122,7 @@ class Host:
         self.env.net.bind(self)
         try:
             await self.io_thread.run(self._lock_directory)
+            self.was_in_service = self.on_disk.vote
             self.spawn(self._watch_directory())
             if not self.config.node.listen:
                 self.refuse_member_of_cluster()
@@ -235,12 +237,14 @@ class Host:
     async def _execute(self, reports: dict[str, PeerReport]) -> bool:
         on_disk, self._reports = self.on_disk, reports
         self._check_state(is_led=any(report.leader for report in reports.values()))
-        decision = self._decide(reports, on_disk)
-        if decision.action is Action.FORM and (waiting := await self.io_thread.run(self._find_backups)):
-            decision, self._retry_s = waiting, _REPOSITORY_RETRY_S
-        if decision != self.decision:
-            log.info("%s: %s", decision.action, decision.reason)
-        self.decision = decision
+        planned = decision = self._decide(reports, on_disk)
+        if planned.action in (Action.FORM, Action.RESTORE):
+            decision = await self.io_thread.run(
+                partial(restoring.check_repository, self.env, self.config, planned, bootstrap=self._bootstrap)
+            )
+            if decision.action is Action.WAIT:
+                self._retry_s = _REPOSITORY_RETRY_S
+        self._announce(decision)
         match decision.action:
             case Action.REFUSE:
                 raise RefusedByState(decision.reason, remedy=decision.remedy)
@@ -248,8 +252,12 @@ class Host:
                 return True
             case Action.RUN:
                 return await self._open()
+            case Action.RESTORE:
+                if not self._is_asking:  # the start must not wait for it: the ports are not open yet
+                    return True
+                await self._restore(planned)
             case Action.FORM:
-                if await self._is_confirmed(decision):
+                if await self._is_confirmed(planned):
                     await self.formation.form()
             case Action.ADOPT:
                 if await self._is_confirmed(decision):
@@ -262,26 +270,38 @@ class Host:
         self.on_disk = await self._look()
         return await self._open() if self.on_disk.vote else True
 
-    def _find_backups(self) -> Decision | None:
-        """Whether `[backup] protect` names a repository that has backups already. Then all disks were lost,
-        and an empty cluster would begin where the old one has to come back."""
-        repo = self.config.backup.protect
-        if not repo:
-            return None
+    async def _restore(self, planned: Decision) -> None:
+        """Restore `latest`, unless a node has state or is silent by the time that the result is ready."""
+        disk, config = self.env.disk, self.config
         try:
-            roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
-            paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
-            if not any(map(self.env.backends.list, paths)):
-                return None
-        except (Unavailable, OSError) as error:
-            reason = f"{repo} may have backups, and can't be read: {error}"
-            return Decision(Action.WAIT, reason, f"restore access to {repo}, or correct protect")
-        return Decision(
-            Action.WAIT,
-            f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
-            run_stopped(self.config.node.id, "restore", "--repo", repo, "--until", "latest"),
-            has_backups=True,
-        )
+            staged, notes = await restoring.stage(self.env, config, self.paths)
+        except NeumannError as error:
+            reason = f"the restore from {config.backup.protect} has failed, and is retried: {error.message}"
+            self._announce(restoring.waiting(reason, error.remedy))
+            self._retry_s = _REPOSITORY_RETRY_S if isinstance(error, Unavailable) else _RESTORE_AGAIN_S
+        else:
+            self.on_disk = await self._look()
+            if await self._is_confirmed(planned):
+                now_ns = self.env.clock.wall_ns()
+                await self.io_thread.run(partial(restoring.swap_in, disk, self.paths, staged, now_ns))
+                log.warning("%s: %s", config.backup.protect, "; ".join(notes))
+            else:
+                self._announce(
+                    Decision(Action.WAIT, "the restore is discarded: a peer has state or is silent")
+                )
+        await self.io_thread.run(partial(swap.finish_or_undo, disk, self.paths.root))
+
+    def _announce(self, decision: Decision) -> None:
+        if decision != self.decision:
+            level = logging.WARNING if decision.is_about_repository else logging.INFO
+            log.log(
+                level,
+                "%s: %s%s",
+                decision.action,
+                decision.reason,
+                decision.remedy and f"; {decision.remedy}",
+            )
+        self.decision = decision
 
     async def _is_confirmed(self, decision: Decision) -> bool:
         """Probe the peers again immediately before forming a cluster. The decision has to be the same."""
@@ -291,8 +311,11 @@ class Host:
         return again.action is decision.action
 
     def _decide(self, reports: dict[str, PeerReport], on_disk: DiskState) -> Decision:
-        own, repo = self.config.node.id, self.config.backup.repo
-        return decide(on_disk, own, self.formation.peers, reports, bootstrap=self._bootstrap, repo=repo)
+        own, peers, backup = self.config.node.id, self.formation.peers, self.config.backup
+        restores = backup.restore_if_missing
+        return decide(
+            on_disk, own, peers, reports, bootstrap=self._bootstrap, repo=backup.repo, restores=restores
+        )
 
     async def _open(self) -> bool:
         """Open the replica. True if that has to be tried again, as for a corrupt table that no peer can
@@ -495,14 +518,21 @@ class Host:
     def _remedy_without_leader(self, replica: Replica) -> str:
         last, lost = replica.raft.last, "" if replica.raft.floor == (0, 0) else "the log lost entries"
         on_disk = self._state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
-        peers, repo = self.formation.peers, self.config.backup.repo
+        peers, repo = self._peers_and_voters(replica), self.config.backup.repo
         return remedy_without_leader(on_disk, self.config.node.id, peers, self._reports, repo)
+
+    def _peers_and_voters(self, replica: Replica) -> dict[str, str]:
+        """A voter counts for the quorum even if `peers` no longer lists it."""
+        voters = {n: replica.address_of(n) for n in replica.raft.voters if n != self.config.node.id}
+        return voters | dict(self.formation.peers)
 
     def who(self) -> dict[str, Any]:
         """This node's response to the probe of a peer."""
         serves, is_ending = self.serving()[0], self.guard.is_ending
         report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
         problems = status.own_problems(self.replica) if self.replica is not None else []
+        if self.replica is None and self.decision.is_about_repository:
+            report["repository"] = [self.decision.reason, self.decision.remedy]
         return report | {"problems": [astuple(problem) for problem in problems]}
 
     def not_serving(self) -> NeumannError:
@@ -511,7 +541,7 @@ class Host:
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
     def take_config(self, config: Config) -> None:
-        self.config = config
+        self.config = self.formation.config = config
         if self.replica is not None:
             self.replica.config = config
             self.replica_changed()
@@ -593,7 +623,8 @@ class Host:
             if replica.raft.role == "leader":
                 await self.guard.probe(replica)
             return
-        self._reports = reports = await self.formation.probe()
+        self._reports = await self.formation.probe(self._peers_and_voters(replica))
+        reports = {n: report for n, report in self._reports.items() if n in self.formation.peers}
         removed = was_removed(self._state_of(replica), self.config.node.id, reports)
         if removed is not None:
             await self._close_and_wait(replica, removed)

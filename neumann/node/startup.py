@@ -41,6 +41,7 @@ class Action(StrEnum):
     JOIN = "join the leader as a learner"
     ADOPT = "adopt the data here as a new timeline, as sole voter"
     FORM = "create a new, empty cluster, as sole voter"
+    RESTORE = "restore the latest state from the repository, as sole voter"
     REFUSE = "refuse to start"
 
 
@@ -78,6 +79,7 @@ class DiskState(NamedTuple):
     - `given_up`: the newest state in aside/, if there is no other.
     - `feature_level`: of the newest manifest.
     - `log_alone`: there are log entries, but no vote and no data.
+    - `is_empty`: there is no state at all: no vote, no data, no log, and nothing in aside/.
     """
 
     journal: bool = False
@@ -99,6 +101,7 @@ class DiskState(NamedTuple):
     feature_level: int = 1
     other_voters: tuple[str, ...] = ()
     log_alone: bool = False
+    is_empty: bool = False
 
     @property
     def votes(self) -> bool:
@@ -116,6 +119,8 @@ class PeerReport(NamedTuple):
       have caught up.
     - `end`: (term, index) of its last entry. `votes`, `intact`, `given_up` and `log_alone`: as in DiskState.
     - `ended`: its timeline has ended for another one, or is about to (node/fencing.py).
+    - `is_empty`: as in DiskState. Releases up to 0.3.0 do not report it.
+    - `repository`: its reason and remedy, if the repository keeps it from creating a cluster.
     """
 
     node_id: str
@@ -139,6 +144,8 @@ class PeerReport(NamedTuple):
     data_dir: str = ""
     ended: bool = False
     log_alone: bool = False
+    is_empty: bool = False
+    repository: tuple[str, ...] = ()
 
 
 class Decision(NamedTuple):
@@ -150,6 +157,8 @@ class Decision(NamedTuple):
     leader: PeerReport | None = None
     has_backups: bool = False
     """It would create an empty cluster, but `protect` names a repository that is in use."""
+    is_about_repository: bool = False
+    """Only the smallest id reads the repository. The others repeat its reason and remedy."""
 
 
 def decide(
@@ -160,9 +169,12 @@ def decide(
     *,
     bootstrap: bool,
     repo: str = "",
+    restores: bool = False,
 ) -> Decision:
     """The table; the first row that fits counts. `peers` are the addresses of the other configured nodes, and
-    `reports` come from the peers that responded. `repo` is the configured repository of backups, or ""."""
+    `reports` come from the peers that responded. `repo` is the configured repository of backups, or "".
+    `restores` is `[backup] restore_if_missing`. node/restoring.py checks FORM and RESTORE against the
+    repository."""
     if on_disk.journal:
         return Decision(Action.FINISH_RESTORE, "a restore was interrupted")
     if on_disk.foreign and not on_disk.vote:
@@ -198,8 +210,8 @@ def decide(
         return Decision(
             Action.WAIT, f"no quorum: {', '.join(voting)} has a vote, but there is no leader yet", remedy
         )
-    if bootstrap:
-        return _form(on_disk, node_id, peers, reports, remedy)
+    if bootstrap or (restores and not on_disk.data and not any(a.data for a in reports.values())):
+        return _form(on_disk, node_id, peers, reports, remedy, restores)
     if on_disk.data is not None:
         return Decision(Action.WAIT, "data without a vote, and there is no leader", remedy)
     return Decision(Action.WAIT, "no data, and no peer leads a cluster that lists this node", remedy)
@@ -348,10 +360,15 @@ def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
 
 
 def _form(
-    on_disk: DiskState, node_id: str, peers: Mapping[str, str], reports: Mapping[str, PeerReport], remedy: str
+    on_disk: DiskState,
+    node_id: str,
+    peers: Mapping[str, str],
+    reports: Mapping[str, PeerReport],
+    remedy: str,
+    restores: bool,
 ) -> Decision:
-    """`--bootstrap`, and no peer that responded has a vote. The node decides only when all configured peers
-    have responded."""
+    """`--bootstrap` or `restore_if_missing`, and no peer that responded has a vote. The node decides only
+    when all configured peers have responded."""
     silent = sorted(peers.keys() - reports)
     if silent:
         reason = f"waiting for a response from {', '.join(silent)}"
@@ -377,12 +394,30 @@ def _form(
         refusal = adopt.leftover_log_error(logs[0].data_dir)
         return Decision(Action.WAIT, f"on {logs[0].node_id}, {refusal.message}", f"there, {refusal.remedy}")
     if not any(contents.values()):
-        return _smallest(node_id, everybody, Action.FORM, "no configured node has data")
+        return _without_data(on_disk, node_id, reports, restores)
     listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(contents.items()))
     if not all(contents.values()) or len({d[:3] for d in contents.values() if d}) > 1:
         reason = f"the nodes hold different data: {listed}"
         return Decision(Action.WAIT, reason, remedy)
     return _smallest(node_id, everybody, Action.ADOPT, f"every configured node holds the same data: {listed}")
+
+
+def _without_data(
+    on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport], restores: bool
+) -> Decision:
+    """All peers have responded, and none has usable data. A restore would fence whatever else they have."""
+    states: dict[str, DiskState | PeerReport] = {node_id: on_disk, **reports}
+    if restores and (unsure := ", ".join(n for n, state in sorted(states.items()) if not state.is_empty)):
+        return Decision(
+            Action.WAIT,
+            f"nothing is restored, because {unsure} has state in aside/, or runs an older release",
+            f"there, see {admin_command('aside-list')}, return or delete that state, and restart the node",
+        )
+    first = reports.get(min(states))
+    if first is not None and first.repository:
+        return Decision(Action.WAIT, f"on {first.node_id}: {first.repository[0]}", first.repository[1])
+    action = Action.RESTORE if restores else Action.FORM
+    return _smallest(node_id, frozenset(states), action, "no configured node has data")
 
 
 def _smallest(node_id: str, everybody: frozenset[str], action: Action, reason: str) -> Decision:
@@ -424,7 +459,9 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
     manifest = adopt.newest_data(disk, paths)
     if manifest is None or not manifest.point.index:  # a crash interrupted a formation
         given_up, log_alone = _given_up(disk, paths), adopt.has_log(disk, paths)
-        return DiskState(journal, foreign, given_up=given_up, data_dir=paths.root, log_alone=log_alone)
+        state = DiskState(journal, foreign, given_up=given_up, data_dir=paths.root, log_alone=log_alone)
+        has_aside = any(disk.list(f"{paths.aside}/{name}") for name in disk.list(paths.aside))
+        return state._replace(is_empty=not (journal or foreign or log_alone or has_aside))
     history, point = manifest.history, manifest.point
     data = Data(history.timeline, point.index, layout_digest(manifest), manifest.time_ns)
     end = point.term, point.index

@@ -13,8 +13,9 @@ from aiohttp import web
 
 import neumann.upgrade_guard  # noqa: F401
 from neumann.config import Config
-from neumann.errors import ConfigError, InUse
+from neumann.errors import ConfigError, InUse, NeumannError, Unavailable
 from neumann.format.limits import KEY_BYTES_MAX
+from neumann.node import readiness
 from neumann.node.admin import within
 from neumann.node.inputs import Inputs, timeout
 from neumann.node.node import Node
@@ -39,6 +40,7 @@ from neumann.server.routes import PLAIN, Routes, route, routes_of
 from neumann.server.snapshots import SnapshotRoutes
 
 _TIMEOUT = timeout()
+_CATCH_UP_S = 2.0
 
 
 class AdminRoutes:
@@ -67,6 +69,18 @@ class AdminRoutes:
             reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
         return json_response(body, status=503, headers={"Retry-After": "1"})
+
+    @route("GET", "/health/ready", "anybody")
+    async def get_ready(self, request: Request, inputs: Inputs) -> Response:
+        """200 if this node serves, has caught up, and can vote if it is meant to, so that a rollout may stop
+        the next one; otherwise 503, with the reason and the remedy."""
+        if (problem := readiness.problem(self._node.host, is_embedded=False)) is not None:
+            raise problem
+        try:
+            await self._node.barrier(_CATCH_UP_S)
+        except NeumannError as error:
+            raise Unavailable(f"this node has not caught up: {error.message}", remedy="wait") from error
+        return json_response({"ready": True})
 
     @route("GET", "/health/live", "anybody")
     async def get_live(self, request: Request, inputs: Inputs) -> Response:

@@ -124,7 +124,7 @@ ALLOWED = {
 }
 ROUTE_ROLES = by_name(
     {
-        "anybody": "GET /health, GET /health/live, GET /",
+        "anybody": "GET /health, GET /health/ready, GET /health/live, GET /",
         "metrics": """GET /metrics, GET /openapi.json, GET /admin/status, GET /admin/cluster,
             GET /admin/archive, GET /admin/verify, GET /admin/snapshots, GET /admin/restore-points,
             GET /admin/members, GET /admin/backups""",

@@ -173,6 +173,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/", None, 200),
     ("GET", "/health", None, 200),
     ("GET", "/health/live", None, 200),
+    ("GET", "/health/ready", None, 200),
     ("GET", "/metrics", None, 200),
     ("GET", "/openapi.json", None, 200),
     ("GET", "/admin/cluster", None, 200),

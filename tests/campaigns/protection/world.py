@@ -21,6 +21,7 @@ from neumann.config import (
 from neumann.errors import NeumannError
 from neumann.format import command
 from neumann.format.names import Paths
+from neumann.node import restoring
 from neumann.protection import Protection, jobs
 from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request, plan_restore
@@ -66,10 +67,11 @@ class Workers:
         self.close = others.close
 
     async def run(self, function, params, *, is_idle=False):
-        if not function.startswith(jobs.__name__):
+        module = {jobs.__name__: jobs, restoring.__name__: restoring}.get(function.partition(":")[0])
+        if module is None:
             return await self._others.run(function, params, is_idle=is_idle)
         await asyncio.sleep(self._random.uniform(0.05, 1.5))
-        result = jobs.perform(self._make_env(), params)
+        result = module.perform(self._make_env(), params)
         await asyncio.sleep(self._random.uniform(0.0, 0.3))
         return result
 

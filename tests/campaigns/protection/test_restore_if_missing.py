@@ -1,0 +1,171 @@
+"""`restore_if_missing` for a cluster of three, in the simulation."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.format import names
+from neumann.node import readiness
+from neumann.node.startup import Action
+from neumann.restore import swap
+from tests.campaigns.protection.world import TABLE, Host, World
+from tests.campaigns.sim.loop import SimLoop
+
+PEERS = {f"n{n}": f"n{n}:7878" for n in (1, 2, 3)}
+
+
+async def until(condition, limit_s=120):
+    async with asyncio.timeout(limit_s):
+        while not condition():
+            await asyncio.sleep(0.02)
+
+
+def is_ready(host):
+    return host.node is not None and readiness.problem(host.node.host, is_embedded=False) is None
+
+
+async def boot(hosts):
+    for host in hosts:
+        await host.boot()
+
+
+def simulate(seed, script):
+    """Run `script` on a cluster that has written and uploaded rows, and has then lost power."""
+
+    async def main():
+        world = World(loop, seed)
+        world.backup = replace(
+            world.backup, restore_if_missing=True, backup_every=86_400, upload_interval=0.0
+        )
+        hosts = world.hosts = [Host(world, world.network, world.config(name, PEERS)) for name in PEERS]
+        await boot(hosts)
+        await until(lambda: all(map(is_ready, hosts)))
+        for _ in range(30):
+            await world.write()
+        leader = world.leader()
+        await leader.process.call(leader.node.archive_flush())
+        for host in hosts:
+            host.crash(loses_power=True)
+        counter = await script(world, *hosts)
+        if counter is not None:
+            await until(lambda: all(map(is_ready, hosts)))
+            for host in hosts:
+                assert host.node.replica.identity.timeline.counter == counter
+                for key, (put, deleted) in world.rows.items():
+                    row = await host.process.call(host.node.get(TABLE, key))
+                    assert None in (put, deleted) or (row is not None) == (deleted == float("inf"))
+        for host in hosts:
+            if host.is_up:
+                host.crash(loses_power=False)
+
+    with SimLoop() as loop:
+        loop.run(main())
+
+
+async def assert_waiting(*hosts):
+    await asyncio.sleep(30)
+    for host in hosts:
+        assert host.node.host.decision.action is Action.WAIT
+        assert not host.disk.exists(host.paths.vote)
+
+
+def is_restoring(host):
+    return host.node.host.decision.action is Action.RESTORE
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_all_disks_are_lost(seed):
+    async def script(world, *hosts):
+        for host in hosts:
+            host.replace_disk()
+        await boot(hosts[:2])
+        await assert_waiting(*hosts[:2])
+        await boot(hosts[2:])
+        return 2
+
+    simulate(seed, script)
+
+
+def test_one_lost_disk_restores_nothing_and_is_ready_only_as_a_voter():
+    async def script(world, n1, *others):
+        n1.replace_disk()
+        await n1.boot()
+        await assert_waiting(n1)
+        await boot(others)
+        await until(lambda: is_ready(n1))
+        configuration = world.leader().node.replica.raft.configuration
+        assert "n1" in configuration.voters
+        assert configuration.member("n1").storage_id == n1.node.replica.identity.storage_id
+        return 1
+
+    simulate(0, script)
+
+
+@pytest.mark.parametrize("left", ["member", "log", "aside", "log in aside"])
+def test_any_state_on_a_peer_prevents_it(left):
+    async def script(world, n1, n2, n3):
+        n1.replace_disk()
+        n2.replace_disk()
+        if "log" in left:
+            for path in (n3.paths.store, n3.paths.snapshots):
+                n3.disk.remove_tree(path)
+            for path in (n3.paths.vote, n3.paths.identity, n3.paths.sync_mark):
+                n3.disk.unlink(path)
+        if "aside" in left:
+            swap.set_aside(n3.disk, n3.paths, "rejoin", 0)
+        await boot([n3, n2, n1])
+        await assert_waiting(n1, n2)
+
+    simulate(0, script)
+
+
+def test_a_disk_that_returns_during_the_restore_prevents_the_swap():
+    async def script(world, n1, n2, n3):
+        old = n3.disk
+        for host in (n1, n2, n3):
+            host.replace_disk()
+        await boot([n3, n2, n1])
+        await until(lambda: is_restoring(n1))
+        await asyncio.sleep(0.26)
+        n3.crash(loses_power=False)
+        n3.disk = old
+        await n3.boot()
+        await assert_waiting(n1, n2)
+        assert not n1.disk.exists(swap.staging(n1.paths).root)
+
+    simulate(0, script)
+
+
+def test_a_repository_that_cannot_be_restored_means_wait():
+    async def script(world, *hosts):
+        intact = dict(world.storage.objects)
+        world.storage.unreadable |= {key for key in intact if names.WAL in key or names.SNAPSHOTS in key}
+        for host in hosts:
+            host.replace_disk()
+        await boot(hosts)
+        await asyncio.sleep(60)
+        assert not any(host.disk.exists(host.paths.vote) for host in hosts)
+        assert all(world.location in host.node.serving()[1] for host in hosts)
+        world.storage.unreadable.clear()
+        return 2
+
+    simulate(0, script)
+
+
+@pytest.mark.parametrize(
+    "operation", [n if n % 40 == 0 else pytest.param(n, marks=pytest.mark.slow) for n in range(2, 160, 2)]
+)
+def test_a_power_failure_during_the_restore(operation):
+    async def script(world, n1, *others):
+        for host in (n1, *others):
+            host.replace_disk()
+        await boot([*others, n1])
+        n1.crash_at_operation(operation)
+        await until(lambda: not n1.is_up or is_ready(n1))
+        if n1.is_up:
+            n1.crash(loses_power=True)
+        await n1.boot()
+        return 2
+
+    simulate(0, script)
