@@ -20,8 +20,14 @@ RUN /opt/neumann/bin/pip install --no-cache-dir ".[all]" \
  && /opt/neumann/bin/pip uninstall --yes setuptools pip
 
 FROM ${BASE}
-RUN useradd --system --home-dir /var/lib/neumann neumann \
- && install -d -o neumann -g neumann /var/lib/neumann /archive /archive/wal /archive/snapshots
+# Repositories at host:path need ssh. A build without a Debian mirror can pass --build-arg PACKAGES=
+ARG PACKAGES=openssh-client
+# deploy/kubernetes names the uid.
+RUN useradd --system --uid 999 --home-dir /var/lib/neumann neumann \
+ && install -d -o neumann -g neumann /var/lib/neumann /archive /archive/wal /archive/snapshots \
+ && if [ -n "$PACKAGES" ]; then \
+      apt-get update && apt-get install --yes --no-install-recommends $PACKAGES && rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=build /opt/neumann /opt/neumann
 ENV PATH=/opt/neumann/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER neumann
