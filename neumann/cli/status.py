@@ -21,21 +21,23 @@ _REPOSITORY_STEP = "repository"
 _READ_TIMEOUT_S = 5.0
 _EXPIRES_SOON_S = 30 * 86_400
 _EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
+_wait_option = click.option(
+    "--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait."
+)
 
 
 @subcommand("status")
-def status(call: Call) -> None:
-    """Show the verdict, the members and the backups. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN."""
-    report = Status(call.node.get("/admin/status").body)
-    _check_repo(call, report)
-    call.show(
-        report, lambda: "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
-    )
-    click.get_current_context().exit(_EXIT[report.verdict])
+@_wait_option
+def status(call: Call, wait_s: float) -> None:
+    """Show the verdict, the members and the backups. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN.
+
+    With --wait it waits for SAFE, and exits 8 on timeout.
+    """
+    _report(call, wait_s, "healthy", _summary_text)
 
 
 @subcommand("cluster-status")
-@click.option("--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait.")
+@_wait_option
 @click.option("--for", "goal", default="healthy", metavar="leader|healthy|voters=N", help="What to wait for.")
 def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     """Print the verdict as the first word, then details. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN.
@@ -46,6 +48,11 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     With --wait it exits 8 on timeout. With --for leader or voters=N, success is 0 even if the cluster is
     DEGRADED.
     """
+    _report(call, wait_s, goal, _status_text)
+
+
+def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[Status], str]) -> None:
+    """Print the first status that reaches the goal, or the last one after `wait_s`, and exit."""
     is_goal, deadline = _condition(goal), time.monotonic() + wait_s
     while True:
         is_last, pause_s = time.monotonic() >= deadline, _POLL_S
@@ -61,7 +68,7 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
                     break
                 pause_s = _REPOSITORY_POLL_S
         time.sleep(max(0.0, min(pause_s, deadline - time.monotonic())))
-    call.show(report, lambda: _status_text(report))
+    call.show(report, lambda: text_of(report))
     if wait_s and not is_goal(report):
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
     if not (wait_s and goal != "healthy"):
@@ -111,6 +118,10 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
     return {"is_good": True, "windows": [window_json(window) for window in windows]}
 
 
+def _summary_text(report: Status) -> str:
+    return "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
+
+
 def _rows(report: Status) -> Iterator[tuple[str, str]]:
     """The lines of `status`."""
     summary = report.reason if report.verdict == "SAFE" else report.get("redundancy")
@@ -130,8 +141,7 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
         yield "remedy:", report.remedy
 
 
-def _status_text(body: dict[str, Any]) -> str:
-    report = Status(body)
+def _status_text(report: Status) -> str:
     archive, protection = report.get("archive") or {}, report.protection
     reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
     lines = [f"{report.verdict:<8} {report.reason}{f'; if all are lost: {reach}' if reach else ''}"]

@@ -13,14 +13,17 @@ from tests.support.histories import segment_files
 __all__ = ["alone", "local_admin"]
 
 
-def test_a_wait_includes_the_check_of_the_repository(alone, local_admin, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("command", "start"), [("cluster-status", "SAFE"), ("status", "cluster:    SAFE")])
+def test_a_wait_includes_the_check_of_the_repository(
+    alone, local_admin, tmp_path, monkeypatch, command, start
+):
     """Bug: the wait ended at the leader's SAFE, and the check then printed DEGRADED."""
     alone.start("--bootstrap")
     write(local_admin, "a")
     write(local_admin, "b")
     segment = segment_files(str(alone.archive))[0]
     held = segment.rename(tmp_path / "held")
-    expired = local_admin("cluster-status", "--wait", "0.3", "--format", "json")
+    expired = local_admin(command, "--wait", "0.3", "--format", "json")
     report = json.JSONDecoder().raw_decode(expired.out)[0]
     assert (expired.code, report["verdict"]) == (8, "DEGRADED")
     assert [problem["step"] for problem in report["problems"]] == ["repository"]
@@ -35,8 +38,8 @@ def test_a_wait_includes_the_check_of_the_repository(alone, local_admin, tmp_pat
 
     monkeypatch.setattr(status, "_read_repo", read_then_repair)
     monkeypatch.setattr(status, "_REPOSITORY_POLL_S", 0.01)
-    waited = local_admin("cluster-status", "--wait", "30")
-    assert (waited.code, waited.out.split()[0]) == (0, "SAFE")
+    waited = local_admin(command, "--wait", "30")
+    assert waited.code == 0 and waited.out.startswith(start)
     assert [result["is_good"] for result in results] == [False, True]
 
 
