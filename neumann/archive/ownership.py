@@ -46,14 +46,23 @@ def require_own(
     owners: Collection[bytes],
     cluster_id: bytes,
     remedy: str = "give each cluster its own repository",
+    *,
+    is_archiving: bool = True,
 ) -> None:
-    """Raise WrongHistory if another cluster is among the `owners` of a location."""
+    """Raise WrongHistory if another cluster is among the `owners` of a location.
+
+    Only a cluster that `is_archiving` there may have been created by mistake in place of the owner. To a
+    command that merely names the location, the advice to replace the running cluster would be harmful.
+    """
     for owner in sorted(set(owners) - {cluster_id}):
-        restore = admin_command("restore", "--until", "latest")
+        if is_archiving:
+            remedy += (
+                "; or, to bring that cluster back, stop all nodes, run neumann-admin rejoin on each, and "
+                f"{admin_command('restore', '--until', 'latest')} on one"
+            )
         raise WrongHistory(
-            f"{location} has the log of another cluster, {owner.hex()}, and this is {cluster_id.hex()}",
-            remedy=f"{remedy}; or, to bring that cluster back, stop all nodes, run neumann-admin rejoin "
-            f"on each, and {restore} on one",
+            f"{location} has files of another cluster, {owner.hex()}, and this is {cluster_id.hex()}",
+            remedy=remedy,
             detail={"owner": owner.hex()},
         )
 

@@ -44,7 +44,7 @@ def admit(
     `init` writes the history file instead of requiring it, so that archiving can resume.
     """
     catalog, history = open_log(repository), manifest.history
-    ownership.require_own(repository.location, catalog.cluster_ids(), history.cluster_id)
+    ownership.require_own(repository.location, catalog.cluster_ids(), history.cluster_id, is_archiving=False)
     _check_prefix(catalog, manifest, writer)
     backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
     if init:

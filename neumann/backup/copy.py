@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from neumann.archive.catalog import Catalog
+from neumann.archive.ownership import require_own
 from neumann.archive.push import push
 from neumann.backup import inventory, upload
 from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
@@ -172,16 +173,12 @@ def _check_owner(
     here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], location: str
 ) -> None:
     """WrongHistory if the target has files of another cluster, or another backup under one of these ids."""
-    remedy = "give each cluster its own repository"
-    own = here.cluster_ids()
-    if own and (others := there.cluster_ids() - own):
-        raise WrongHistory(
-            f"{location} has files of cluster {min(others).hex()}, not of {min(own).hex()}",
-            remedy=remedy,
-        )
+    if own := here.cluster_ids():
+        require_own(location, there.cluster_ids() - own, min(own), is_archiving=False)
     digests = {one.id: layout_digest(one.manifest) for one in backups if one.manifest is not None}
     for one in held:
         if one.manifest is not None and digests.get(one.id) not in (None, layout_digest(one.manifest)):
+            remedy = "give each cluster its own repository"
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
 
 

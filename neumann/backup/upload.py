@@ -12,6 +12,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from neumann.archive.ownership import require_own
 from neumann.backup.repository import BEGUN, RepositoryFiles
 from neumann.backup.tables import copy_table
 from neumann.env.interfaces import Files, Openable
@@ -77,12 +78,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
         other = backup.manifest
         if other is None:
             continue
-        if other.history.cluster_id != own:
-            raise WrongHistory(
-                f"{repository.location} has backups of cluster {other.history.cluster_id.hex()}, and this is "
-                f"{own.hex()}",
-                remedy="give each cluster its own repository",
-            )
+        require_own(repository.location, [other.history.cluster_id], own, is_archiving=False)
         if backup.id == manifest.snapshot_id and layout_digest(other) != layout_digest(manifest):
             raise WrongHistory(f"{backup.published.path} holds a different backup", remedy="take a new one")
 

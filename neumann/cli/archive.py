@@ -16,6 +16,7 @@ import click
 from neumann.archive import search as search_engine
 from neumann.archive.catalog import Catalog
 from neumann.archive.log_check import exit_code_of
+from neumann.archive.ownership import require_own
 from neumann.archive.read_back import read_back
 from neumann.archive.search import Query, search
 from neumann.archive.targets import parse_time
@@ -34,7 +35,7 @@ from neumann.cli.options import (
     open_repository,
 )
 from neumann.env import Files
-from neumann.errors import NeumannError, NotFound, WrongHistory
+from neumann.errors import NeumannError, NotFound
 from neumann.format import names
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
@@ -263,13 +264,10 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
 def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
     """WrongHistory if another cluster has archived there: a second one would spoil its archive."""
     own = call.node.get("/admin/cluster").body["cluster_id"]
-    others = sorted(Catalog(files, directory).cluster_ids() - {bytes.fromhex(own)})
-    if others:
-        raise WrongHistory(
-            f"{directory} is the archive of cluster {others[0].hex()}, and this is {own}: archiving was not "
-            "started",
-            remedy="give each cluster a directory of its own, in archive_command and here",
-        )
+    remedy = "give each cluster its own directory, in archive_command and here; archiving was not started"
+    require_own(
+        directory, Catalog(files, directory).cluster_ids(), bytes.fromhex(own), remedy, is_archiving=False
+    )
 
 
 def _check_text(body: dict[str, Any]) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from neumann.archive.catalog import Catalog
+from neumann.archive.ownership import require_own
 from neumann.archive.sources import Source
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
@@ -106,12 +107,9 @@ def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | 
 
 def check_cluster(location: str, catalog: Catalog, own: Archived) -> None:
     """WrongHistory if the archive has files, and none of this cluster."""
-    clusters = sorted(one.hex() for one in catalog.cluster_ids())
-    if clusters and own.cluster_id.hex() not in clusters:
-        raise WrongHistory(
-            f"{location} is the archive of cluster {clusters[0]}, and {own.cluster_id.hex()} is running",
-            remedy="name the archive of this cluster, or with --admin a node of that one",
-        )
+    if own.cluster_id not in (owners := catalog.cluster_ids()):
+        remedy = "name the archive of this cluster, or with --admin a node of that one"
+        require_own(location, owners, own.cluster_id, remedy, is_archiving=False)
 
 
 def check_rows(location: str, catalog: Catalog, own: Archived) -> None:

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from neumann.archive.catalog import Catalog
 from neumann.cli.http_client import Reply
+from neumann.env.disk import RealDisk
 from tests.support.cli import Admin, Server, run_admin
 from tests.support.histories import segment_files
 
@@ -48,7 +50,7 @@ def write(local_admin: Admin, keys: str) -> None:
 
 
 def check(local_admin: Admin, name: str, repo: Path, drill: Path) -> tuple[int, str]:
-    words = (*CHECKS[name], "--data-dir", drill) if name == "wal-replay" else CHECKS[name]
+    words = (*CHECKS[name], "--data-dir", drill) if name == "wal-replay" else ()
     ended = local_admin(name, "--repo", repo, *words)
     return ended.code, ended.out + ended.err
 
@@ -101,9 +103,11 @@ def test_the_archive_of_another_cluster(
     other = tmp_path / "other"
     other.mkdir()
     archive.rename(other / "wal")
-    for name in ("wal-verify", "verify-checksums"):
+    (owner,) = Catalog(RealDisk(), str(other / "wal")).cluster_ids()
+    for name in ("wal-verify", "verify-checksums", "backup"):
         code, output = check(local_admin, name, other, tmp_path / "drill")
-        assert code == 6 and "is the archive of cluster" in output
+        assert code == 6 and owner.hex() in output
+        assert "rejoin" not in output, "a mistyped --repo is no reason to replace the running cluster"
 
 
 def test_a_new_location_without_the_start_of_the_log(
