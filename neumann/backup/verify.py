@@ -255,7 +255,7 @@ def _check_log(
     latest = str(log.latest.timeline) if log.latest is not None else None
     for problem in integrity.check_log_files(repository, log.catalog) if repository is not None else ():
         if problem.detail.get("file_kind") == "record":  # no restore needs it
-            problems += [] if problem.message in (one.message for one in report.problems) else [problem]
+            problems += _unreported([problem], report.problems)
             continue
         problems.append(problem)
         if not losses.is_loss(problem) or problem.detail.get("end_of", "") == latest:
@@ -288,11 +288,8 @@ def _check_rows(repository: RepositoryFiles, scope: Scope, report: Verification)
             report.contents[backup.id] = integrity.read_backup(repository, backup)
             if report.log is not None and backup.manifest is not None:
                 errors += filter(None, [contradiction(report.log.catalog, backup.manifest)])
-        reported = {
-            one.message
-            for one in (*report.problems, *(report.known_losses if backup != report.backup else ()))
-        }
-        report.problems += [one for one in errors if one.message not in reported]
+        excused = report.known_losses if backup != report.backup else []
+        report.problems += _unreported(errors, report.problems + excused)
         report.failures += errors if backup == report.backup else ()
         report.lost_backups = (
             report.lost_backups | {backup.id} if errors else report.lost_backups - {backup.id}
@@ -320,8 +317,14 @@ def _collecting(*lists: list[NeumannError]) -> Iterator[None]:
         yield
     except _PERMANENT as error:
         for problems in lists:
-            if all(error.message != known.message for known in problems):
-                problems.append(error)
+            problems.extend(_unreported([error], problems))
+
+
+def _unreported(errors: list[NeumannError], reported: list[NeumannError]) -> list[NeumannError]:
+    """Several checks read one file, and raise the same error. Only an exact repetition is dropped: errors
+    with the same code and `detail` may still describe different faults."""
+    messages = {one.message for one in reported}
+    return [error for error in errors if error.message not in messages]
 
 
 def _out_of_scope(scope: Scope, cluster: ClusterView) -> Iterator[str]:
