@@ -210,19 +210,19 @@ class Archiver:
         self._log = log
         self._wakened = asyncio.Event()
         self._pushed_through = 0
-        self._is_asked = False
+        self._is_released = False
         self._is_retry_due = False
         self._hide_noted_command()
 
     @property
     def is_held(self) -> bool:
         """Whether nothing is archived here until `begin` is called."""
-        return not self._is_asked and is_held(self._log.history(), self._log.archiving())
+        return not self._is_released and is_held(self._log.history(), self._log.archiving())
 
     def begin(self) -> None:
         """An operator confirms that the archive belongs to this cluster. The log says so once archiving is
         on."""
-        self._is_asked = True
+        self._is_released = True
         self.wake()
 
     def wake(self) -> None:

@@ -32,6 +32,7 @@ from neumann.errors import NeumannError
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.node.quorum_loss import steps_after_bootstrap
+from neumann.remedy import admin_command
 from neumann.restore.coverage import NO_CLUSTER, compare_restored
 from neumann.restore.entries import EntrySummary, entries_around
 from neumann.restore.execute import PeerReplies, RestoreReport, execute_plan, query_peers
@@ -76,7 +77,9 @@ from neumann.runtime import file_env
 )
 @click.option("--again", is_flag=True, help="Restore again, even if this target was restored here before.")
 @if_log_end_option
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--yes", is_flag=True, help="Do not ask before old state is set aside. Only a terminal is asked."
+)
 def wal_replay(call: Call, *, dry_run: bool, yes: bool, **options: Any) -> None:
     """Restore an archive (--repo or --wal-dir) to a time, an index or a name (--until...), or to a BACKUP.
 
@@ -297,7 +300,8 @@ def _report_text(report: RestoreReport, request: Request) -> str:
         )
     if request.as_new_cluster:
         cluster = f"cluster {report.adopted.base.history.cluster_id.hex()}, "
-        following = "start this node: a cluster of its own. It archives nothing before archive-check --begin"
+        begin = admin_command("archive-check", "--begin")
+        following = f"start this node: a cluster of its own. It archives nothing before {begin}"
     lines = [
         f"restored   {output.count(restored.reached_index)}  {time_text(restored.reached_time_ns)}",
         f"holds      {output.count(restored.rows)} rows, content digest {restored.digest.hex()}",

@@ -95,7 +95,11 @@ def _check_repo(call: Call, report: Status) -> None:
     reading = threading.Thread(target=lambda: results.append(_read_repo(call, report)), daemon=True)
     reading.start()
     reading.join(_READ_TIMEOUT_S)
-    result = results[0] if results else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run wal-verify"}
+    result = (
+        results[0]
+        if results
+        else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run neumann-admin wal-verify"}
+    )
     remedy = result.pop("remedy", "")
     archive["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
     if remedy and report.verdict != "DOWN":
@@ -114,7 +118,11 @@ def _read_repo(call: Call, report: Status) -> dict[str, Any]:
     except (Unavailable, OSError) as error:
         return {"error": f"cannot read the repository: {error}", "remedy": "run neumann-admin archive-check"}
     except NeumannError as error:
-        return {"is_good": False, "error": error.message, "remedy": error.remedy or "run wal-verify"}
+        return {
+            "is_good": False,
+            "error": error.message,
+            "remedy": error.remedy or "run neumann-admin wal-verify",
+        }
     return {"is_good": True, "windows": [window_json(window) for window in windows]}
 
 

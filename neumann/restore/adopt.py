@@ -11,7 +11,6 @@ frame continues the checksum of the timeline's history record.
 from __future__ import annotations
 
 import contextlib
-from shlex import quote
 from typing import NamedTuple
 
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
@@ -145,13 +144,13 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
     ]
     newer += [p.path for p in list_published(disk, paths.snapshots) if not p.complete and p.index > index]
     if newer:
-        older = (
-            f"init-cluster --snapshot {snapshots[0].manifest.snapshot_id} goes back; or " if snapshots else ""
-        )
-        raise Corrupt(
-            f"{newer[-1]} is corrupt or incomplete",
-            remedy=f"{older}restore the missing files from a backup",
-        )
+        remedy = "restore the missing files from a backup"
+        if snapshots:
+            options = "--data-dir", paths.root, "--snapshot", snapshots[0].manifest.snapshot_id
+            remedy += (
+                f"; or go back to an older state: {admin_command('init-cluster', '--bootstrap', *options)}"
+            )
+        raise Corrupt(f"{newer[-1]} is corrupt or incomplete", remedy=remedy)
     return snapshots[0].manifest if snapshots else None
 
 
@@ -201,9 +200,10 @@ def has_log(disk: Disk, paths: Paths) -> bool:
 
 def leftover_log_error(root: str) -> RefusedByState:
     """The error for a bootstrap in a directory that has a log, but nothing to adopt."""
+    restore = admin_command("restore", "--until", "latest", "--data-dir", root, "--include-tail", root)
     return RefusedByState(
         f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
-        remedy=f"restore from a backup with --include-tail {quote(root)}; or set the log aside: "
+        remedy=f"restore from a backup: {restore}; or set the log aside: "
         + admin_command("rejoin", "--data-dir", root),
     )
 

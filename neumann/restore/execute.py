@@ -83,7 +83,7 @@ class PeerReplies(NamedTuple):
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
-                remedy="stop it on all nodes first, or restore --to another directory",
+                remedy="stop it on all nodes first, or restore to another directory with --to",
             )
         if self.denying:
             raise access_denied(", ".join(self.denying))

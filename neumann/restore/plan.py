@@ -6,6 +6,7 @@ A plan reads every byte that the restore will use. It is the result of a dry run
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
@@ -429,6 +430,6 @@ def _notes_on_local_log(disk: Disk, paths: Paths, path: RecoveryPath) -> list[st
             f"the log in {paths.wal} can't be read, and may continue after index {path.cut.index}: {error}"
         ]
     return [
-        f"the log in {paths.root} continues to index {end}, committed or not: --include-tail {paths.root} "
-        "takes it; where the cluster runs, archive-flush archives it"
+        f"the log in {paths.root} continues to index {end}, committed or not: --include-tail "
+        f"{shlex.quote(paths.root)} takes it; where the cluster runs, archive-flush archives it"
     ]

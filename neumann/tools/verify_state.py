@@ -195,7 +195,8 @@ def check_content(reference: Reference, state: State, where: str) -> None:
         raise RefusedByState(
             f"{where}: holds {here} as of index {state.index}, and {there} as of {reference.index}: "
             "these are different points in time",
-            remedy=f"compare at one index, such as a restore --until-index {reference.index}",
+            remedy="compare at one index: "
+            + admin_command("restore", "--until-index", reference.index, "--to", "DIR"),
         )
     raise Corrupt(
         f"{where}: holds {here} at index {reference.index}, and {there}",

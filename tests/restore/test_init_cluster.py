@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shlex
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from neumann.store.manifests import load_newest, write_manifest
 from neumann.wal.slots import TwoSlotFile
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.record import ContentSync, NamesSync
+from tests.support.cli import run_admin
 from tests.support.histories import SEGMENT_BYTES, T0, Cluster, Peers, copy_tree, make_env, rows_in
 
 DISK = RealDisk()
@@ -145,6 +147,28 @@ def test_an_older_snapshot_is_adopted_only_on_request(cluster: Cluster, tmp_path
         begin(root)
     begin(root, snapshot_id=older.manifest.snapshot_id)
     assert set(rows_in(DISK, root)) == {("t", "a")}
+
+
+def test_the_printed_command_adopts_the_older_snapshot(cluster, tmp_path, monkeypatch):
+    """Bug: it lacked --bootstrap, and was refused."""
+    root = backup(cluster, tmp_path / "my data", "raft/snapshots")
+    shutil.rmtree(Path(root, "raft/snapshots/latest"))
+    Path(find_data(DISK, Paths(root))[0].directory, "manifest").unlink()
+    with pytest.raises(Corrupt) as refused:
+        begin(root)
+    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
+    assert run_admin([*words, "--node-id", "n9"], {}, monkeypatch).code == 0
+    assert set(rows_in(DISK, root)) == {("t", "a")}
+
+
+def test_the_printed_command_restores_a_leftover_log(cluster, tmp_path, monkeypatch):
+    root = backup(cluster, tmp_path / "my data", "raft/wal")
+    with pytest.raises(RefusedByState) as refused:
+        begin(root)
+    words = shlex.split(refused.value.remedy.split("neumann-admin")[1].partition(";")[0])
+    ended = run_admin([*words, "--node-id", "n9", "--wal-dir", cluster.archive], {}, monkeypatch)
+    assert ended.code == 0, ended
+    assert set(rows_in(DISK, root)) == {("t", "a"), ("t", "b"), ("t", "tail")}
 
 
 def test_data_of_two_clusters_are_refused(cluster: Cluster, tmp_path: Path) -> None:
