@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
+    from neumann.client.models import TypedRow
     from neumann.client.rows import Operation
+    from neumann.client.tables import SyncTable, Table
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
         StepResult,
         Verdict,
     )
+    from neumann.format.tuple_keys import key, split_key
     from neumann.past import PastState
     from neumann.progress import Progress
     from neumann.query.columns import SqlValue
@@ -50,12 +53,55 @@ if TYPE_CHECKING:
 __version__ = "0.4.0"
 
 __all__ = [
-    "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "Delete",
-    "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Listing", "MemberStatus",
-    "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem", "Progress",
-    "ProtectionStatus", "Put", "QueryResult", "Repository", "RestorableWindow", "RestorePoint",
-    "RestoreResult", "Row", "SharedStore", "SqlValue", "Status", "StepResult", "Store", "TimelineInfo",
-    "Verdict", "Verification", "Window", "__version__", "connect", "open",
+    "BackupInfo",
+    "BackupResult",
+    "Change",
+    "Check",
+    "Client",
+    "CopyInfo",
+    "CopyResult",
+    "Delete",
+    "DeletedBackup",
+    "DrillResult",
+    "EmbeddedStore",
+    "Expiry",
+    "Extend",
+    "Held",
+    "Listing",
+    "MemberStatus",
+    "NeumannError",
+    "Operation",
+    "Params",
+    "PastState",
+    "PathLike",
+    "Pin",
+    "Problem",
+    "Progress",
+    "ProtectionStatus",
+    "Put",
+    "QueryResult",
+    "Repository",
+    "RestorableWindow",
+    "RestorePoint",
+    "RestoreResult",
+    "Row",
+    "SharedStore",
+    "SqlValue",
+    "Status",
+    "StepResult",
+    "Store",
+    "SyncTable",
+    "Table",
+    "TimelineInfo",
+    "TypedRow",
+    "Verdict",
+    "Verification",
+    "Window",
+    "__version__",
+    "connect",
+    "key",
+    "open",
+    "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -67,12 +113,15 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "client": "Change Check Client Delete Extend Held Put Row Store",
+    "client.models": "TypedRow",
     "client.rows": "Operation",
+    "client.tables": "SyncTable Table",
     "embedded.in_process": "EmbeddedStore",
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",
     "errors": "NeumannError",
     "format.status": "MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict",
+    "format.tuple_keys": "key split_key",
     "past": "PastState",
     "progress": "Progress",
     "query.columns": "SqlValue",

@@ -45,6 +45,12 @@ class WrongKey(BadInput):
     code = "wrong_key"
 
 
+class ModelMismatch(BadInput):
+    """A row or a value does not fit the model of a typed table. `detail` has its `table` and `key`."""
+
+    code = "model_mismatch"
+
+
 class TooLarge(BadInput):
     """A key, value, command or request is larger than its limit."""
 

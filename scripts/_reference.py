@@ -33,7 +33,7 @@ from neumann.server.routes import Route, routes_of
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs/reference"
 _VALUES = (
-    *("Row", "Put", "Delete", "Check", "Extend", "Change", "Held", "QueryResult"),
+    *("Row", "TypedRow", "Put", "Delete", "Check", "Extend", "Change", "Held", "QueryResult"),
     *("BackupResult", "Listing", "BackupInfo", "TimelineInfo", "Window", "RestorePoint", "CopyInfo"),
     *("Verification", "DrillResult", "RestoreResult", "Expiry", "Pin", "DeletedBackup", "CopyResult"),
     *("Status", "MemberStatus", "ProtectionStatus", "Problem", "RestorableWindow", "StepResult"),
@@ -266,9 +266,9 @@ def python() -> Iterator[str]:
     yield ""
     yield "Only the modules `neumann`, `neumann.sync` and `neumann.errors` are public. Import the types on"
     yield "this page from `neumann`; any other module can change in any release."
-    for function in (neumann.open, neumann.connect):
+    for function in (neumann.open, neumann.connect, neumann.key, neumann.split_key):
         yield from ("", f"## `neumann.{function.__name__}`", *described(function))
-    for cls in (neumann.Store, neumann.Repository, neumann.PastState):
+    for cls in (neumann.Store, neumann.Table, neumann.Repository, neumann.PastState):
         yield from ("", f"## `{cls.__name__}`", "", inspect.getdoc(cls) or "")
         for name, method in inspect.getmembers(cls, inspect.isfunction):
             if not name.startswith("_") and name != "source":

@@ -60,7 +60,8 @@ def test_a_type_checker_sees_the_same_names_as_a_program() -> None:
         if node.module.startswith("neumann.")
         for alias in node.names
     }
-    assert imported == {name: getattr(neumann, name) for name in neumann.__all__ if name[0].isupper()}
+    defined = {"__version__", "connect", "open"}
+    assert imported == {name: getattr(neumann, name) for name in {*neumann.__all__} - defined}
 
 
 @pytest.mark.parametrize(

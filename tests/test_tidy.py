@@ -56,8 +56,8 @@ DOORS = ("env", "backends", "cli", "__main__", "server", "embedded", "tools")
 
 OS_IMPORTS = re.compile(
     r"(concurrent|ctypes|fcntl|glob|mmap|multiprocessing|os|platform|pty|pwd|random|resource|secrets"
-    r"|select|selectors|shutil|signal|socket|socketserver|ssl|subprocess|tempfile|threading|time|uuid"
-    r")(\..+)?|pathlib(\.Path|\.PosixPath)?"  # PurePath only computes
+    r"|select|selectors|shutil|signal|socket|socketserver|ssl|subprocess|tempfile|threading|time"
+    r")(\..+)?|pathlib(\.Path|\.PosixPath)?|uuid(\.(?!UUID$).+)?"  # PurePath and UUID only compute
 )
 IO_IMPORTS = re.compile(r"(aiohttp|asyncio|io|logging|neumann\.env|pathlib|uvloop)(\..+)?")
 OS_CALLS = re.compile(

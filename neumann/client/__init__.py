@@ -5,6 +5,7 @@ contact.py     finds the leader
 session.py     makes retried writes idempotent
 link.py        one connection
 rows.py        rows and batch operations
+tables.py      typed tables; models.py converts their values
 arguments.py   argument validation
 watch.py       watches
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
+from neumann.client.arguments import items
 from neumann.client.locks import Held, Lock
+from neumann.client.models import M
 from neumann.client.rows import Row, Update
 from neumann.client.store import Store
+from neumann.client.tables import SyncTable
 from neumann.client.watch import Change
 from neumann.env.loop_thread import LoopThread, Turns
 from neumann.errors import Unavailable
@@ -23,15 +26,29 @@ class BlockingRows:
     _store: Store
     _updating: Turns
 
-    def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
+    def table(self, name: str, model: type[M]) -> SyncTable[M]:
+        """The table with values of a dataclass or a pydantic model; see neumann.Store.table."""
+        return SyncTable(self, name, model)
+
+    def get_many(self, table: str, keys: Iterable[str], *, stale: bool = False) -> list[Row | None]:
+        """The row or None for each key, in their order; see neumann.Store.get_many."""
+        return self._run(self._store.get_many(table, items("keys", keys), stale=stale))
+
+    def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
         """See neumann.Store.update. `function` runs in the calling thread."""
-        update = Update(self._store, table, key)
+        update = Update(self._store, table, key, keep_expiry)
         self._running_thread()  # after a fork, this drops the turns of the parent's threads
         with self._updating.turn(f"{update.table}/{update.key}"):
             while True:
                 value = function(self._run(update.read()))
                 if self._run(update.write(value)):
                     return value
+
+    def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Add to a counter, and return its new value; see neumann.Store.increment."""
+        return self._run(self._store.increment(table, key, by, expires_in=expires_in))
 
     def scan(
         self,
@@ -40,13 +57,21 @@ class BlockingRows:
         start: str = "",
         stop: str = "",
         prefix: str = "",
+        after: str = "",
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
     ) -> Iterator[Row]:
-        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
+        """Rows in key order. See neumann.Store.scan."""
         rows = self._store.scan(
-            table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
+            table,
+            start=start,
+            stop=stop,
+            prefix=prefix,
+            after=after,
+            limit=limit,
+            reverse=reverse,
+            stale=stale,
         )
         while taken := self._run(_take(rows)):
             yield from taken

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from neumann.client import arguments
@@ -16,12 +16,15 @@ from neumann.client.arguments import text
 from neumann.env.clock import RealEntropy
 from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge, Unavailable
 from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE
 from neumann.format.status import Status
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 from neumann.query.statement import Params, QueryResult
 
+T = TypeVar("T")
 WAIT_S = 30.0
 _PAGE_ROWS = 1000
+_READS_AT_ONCE = 250
 _READY_POLL_S = 0.05
 _BACKOFF_S_MAX = 1.0
 _WAITS_DOUBLE = 6
@@ -123,6 +126,15 @@ class Rows(ABC):
             else Row(table, key, command.unpack_value(version[0]), version[1], version[2])
         )
 
+    async def get_many(self, table: str, keys: Iterable[str], *, stale: bool = False) -> list[Row | None]:
+        """The row or None for each key, in their order. The reads run concurrently, and are not one view."""
+        table, keys = text("table", table), [text("a key", key) for key in arguments.items("keys", keys)]
+        rows: list[Row | None] = []
+        for at in range(0, len(keys), _READS_AT_ONCE):
+            some = keys[at : at + _READS_AT_ONCE]
+            rows += await asyncio.gather(*(self.get(table, key, stale=stale) for key in some))
+        return rows
+
     async def put(
         self,
         table: str,
@@ -154,12 +166,36 @@ class Rows(ABC):
             command.check_expiry(await self._feature_level())
         return await self._write(batch_of(operations))
 
-    async def update(self, table: str, key: str, function: Callable[[Any], Any]) -> Any:
+    async def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
         """Replace a row's value with `function(value)`, and return the new value.
 
         `function` gets None if there is no row. It runs again after a concurrent change, so no update is
-        lost. If it raises, nothing is written."""
-        update = Update(self, table, key)
+        lost. If it raises, nothing is written. An expiring row becomes permanent, unless `keep_expiry`."""
+        return await self._update(Update(self, table, key, keep_expiry), function)
+
+    async def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Add to a counter, which starts at 0, and return its new value.
+
+        `expires_in` applies only if this call creates the row. An existing row keeps its expiry."""
+        update = Update(self, table, key, True, expires_in)
+        if isinstance(by, bool) or arguments.count("by", by) is None:
+            raise BadInput(f"by must be an integer, not {by}")
+
+        def add(value: object) -> int:
+            if not update.exists:
+                return int(by)
+            if type(value) is not int:
+                raise BadInput(
+                    f"{update.table}/{update.key} is not a counter: its value is a {type(value).__name__}",
+                    detail={"table": update.table, "key": update.key},
+                )
+            return value + by
+
+        return await self._update(update, add)
+
+    async def _update(self, update: Update, function: Callable[[Any], T]) -> T:
         row = asyncio.get_running_loop(), update.table, update.key
         async with self._turns.setdefault(row, asyncio.Lock()):  # queue, rather than conflict with each other
             while True:
@@ -231,13 +267,16 @@ class Rows(ABC):
         start: str = "",
         stop: str = "",
         prefix: str = "",
+        after: str = "",
         limit: int | None = None,
         reverse: bool = False,
         stale: bool = False,
     ) -> AsyncIterator[Row]:
-        """Rows in key order. Each page of up to 1,000 rows is a consistent view."""
+        """Rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        `start` is inclusive and `stop` exclusive. `after` resumes behind that key, in either direction."""
         table, prefix = text("table", table), text("prefix", prefix)
-        start, stop = text("start", start), text("stop", stop)
+        start, stop = scan_bounds(start, stop, after, reverse)
         remaining = arguments.count("limit", limit)
         while remaining is None or remaining > 0:
             count = _PAGE_ROWS if remaining is None else min(remaining, _PAGE_ROWS)
@@ -311,18 +350,33 @@ class Rows(ABC):
 class Update:
     """The attempts of one `update`. The caller runs its function between `read` and `write`."""
 
-    def __init__(self, store: Rows, table: str, key: str) -> None:
+    def __init__(
+        self, store: Rows, table: str, key: str, keep_expiry: bool, expires_in: float | None = None
+    ) -> None:
+        """`expires_in` is for a row that the update creates."""
         self.table, self.key = text("table", table), text("key", key)
+        if expires_in is not None:
+            command.expiry_record(self.table, self.key, expires_in)  # invalid also if the row exists
+        self._expires_in = expires_in
+        self._record_key = command.expiry_key(self.table, self.key) if keep_expiry else ""
+        self._record: Sequence[Any] | None = None
         self._store = store
         self._revision: int | None = None
         self._started_s = 0.0
         self._backoff = 1
+
+    @property
+    def exists(self) -> bool:
+        """Whether the last `read` found the row."""
+        return self._revision is not None
 
     async def read(self) -> Any:
         """The row's value, or None."""
         self._started_s = asyncio.get_running_loop().time()
         row = await self._store.get(self.table, self.key)
         self._revision = None if row is None else row.revision
+        if row is not None and self._record_key:
+            self._record = await self._store._read(EXPIRY_TABLE, self._record_key, False)
         return None if row is None else row.value
 
     async def write(self, value: Any) -> bool:
@@ -332,11 +386,16 @@ class Update:
                 f"the function for {self.table}/{self.key} returned None; nothing was written",
                 remedy="return the new value, also if the function changes the old one in place",
             )
-        revision = self._revision
         try:
-            await self._store.put(
-                self.table, self.key, value, if_absent=revision is None, if_revision=revision
-            )
+            if not self.exists:
+                await self._store.put(
+                    self.table, self.key, value, if_absent=True, expires_in=self._expires_in
+                )
+            elif not self._record_key:
+                await self._store.put(self.table, self.key, value, if_revision=self._revision)
+            else:
+                await self._store._await_watches()
+                await self._store._commit(command.batch(self._keeping_expiry(value)))
         except ConditionFailed:
             attempt_s = asyncio.get_running_loop().time() - self._started_s
             longest_s = min(self._backoff * attempt_s, _BACKOFF_S_MAX)  # an attempt may span a failover
@@ -344,6 +403,30 @@ class Update:
             self._backoff = min(2 * self._backoff, 2**_WAITS_DOUBLE)
             return False
         return True
+
+    def _keeping_expiry(self, value: Any) -> list[command.Operation]:
+        """The put, with a new expiry record if the row has one. `Extend` changes only the record, so that is
+        checked too."""
+        packed, revision, time_ns = self._record or (None, None, 0)
+        is_same, record = condition(False, self._revision), command.read_expiry_record(packed)
+        operations: list[command.Operation] = [
+            (command.PUT, self.table, self.key, is_same, command.pack_value(value)),
+            (command.CHECK, EXPIRY_TABLE, self._record_key, condition(revision is None, revision), None),
+        ]
+        if record and revision and (record.revision or revision) == self._revision:
+            fence = command.CHECK, EXPIRY_TABLE, command.fence_key(self._record_key), (command.ABSENT,), None
+            operations += [fence, command.kept_record(record, revision, time_ns)]
+        return operations
+
+
+def scan_bounds(start: str, stop: str, after: str, reverse: bool) -> tuple[str, str]:
+    """`start` and `stop`, narrowed to the keys that follow `after` in the direction of the scan."""
+    start, stop = text("start", start), text("stop", stop)
+    if not (after := text("after", after)):
+        return start, stop
+    if reverse:
+        return start, min(stop or after, after)
+    return max(start, after + "\x01"), stop  # the next possible key, since none holds a NUL
 
 
 def condition(if_absent: bool, if_revision: int | None) -> tuple[object, ...] | None:

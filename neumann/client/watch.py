@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from neumann.client import arguments
 from neumann.client.background import Background
-from neumann.client.rows import Rows
+from neumann.client.tables import Tables
 from neumann.errors import Compacted
 from neumann.format import command
 
@@ -64,7 +64,7 @@ class _Start:
         return self._index
 
 
-class Watchable(Rows):
+class Watchable(Tables):
     """Rows that can be watched. A subclass awaits `_background.drain()` before it closes."""
 
     @cached_property

@@ -32,6 +32,7 @@ PUT, DELETE, BATCH, CHECK, OPEN = 1, 2, 3, 4, 5
 ABSENT, REVISION, VALUE = 1, 2, 3
 SEPARATOR = "\x00"
 _CHARACTER_LAST, _SURROGATE_FIRST, _BEHIND_SURROGATES = "\U0010ffff", "\ud800", "\ue000"
+_STORABLE = (type(None), int, float, str, bytes, bytearray, memoryview, dict, list, tuple, msgpack.Timestamp)
 Command = tuple[Any, ...]
 """A decoded command: the seven fields above, with arrays as tuples."""
 
@@ -62,12 +63,13 @@ LOCK_TABLE, LOCK_QUEUE_TABLE = "locks", "neumann_lock_queue"
 
 class Expiring(NamedTuple):
     """A row that expires so many seconds after its record was written, if it still has this revision. 0: that
-    of the record."""
+    of the record. With an `origin`, the seconds count from that index and log time of an earlier record."""
 
     table: str
     key: str
     revision: int
     seconds: float
+    origin: tuple[int, int] | None = None
 
 
 def table_end(table: str) -> str:
@@ -96,8 +98,30 @@ def pack_value(value: object) -> bytes:
     try:
         packed: bytes = msgpack.packb(value, use_bin_type=True)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise BadInput(f"this value can't be stored: {error}") from error
+        raise _unsupported_type(value) or BadInput(f"this value can't be stored: {error}") from error
     return packed
+
+
+def _unsupported_type(value: object) -> BadInput | None:
+    """The error for the first part of a value that has a type unknown to MessagePack, if there is one."""
+    pending, seen = [("", value)], set()
+    while pending:
+        path, part = pending.pop()
+        if not isinstance(part, _STORABLE):
+            field = path.removeprefix(".")
+            return BadInput(
+                f"this value can't be stored: {f'its field {field}' if field else 'it'}"
+                f" has the type {type(part).__name__}",
+                remedy="convert it, or write a dataclass or a pydantic model with db.table(name, Model)",
+                detail={"field": field},
+            )
+        if isinstance(part, dict | list | tuple) and id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(part, dict):
+                pending += reversed([(f"{path}.{name}", item) for name, item in part.items()])
+            else:
+                pending += reversed([(f"{path}[{at}]", item) for at, item in enumerate(part)])
+    return None
 
 
 def unpack_value(packed: bytes) -> Any:
@@ -160,6 +184,18 @@ def expiry_record(table: str, key: str, seconds: float, revision: int = 0) -> Op
     return PUT, EXPIRY_TABLE, expiry_key(table, key), None, pack_value(record)
 
 
+def kept_record(record: Expiring, revision: int, time_ns: int) -> Operation:
+    """The successor of the record that was written at this index and time, for a batch that writes its row
+    again and keeps the expiry."""
+    kept = record._replace(revision=0, origin=record.origin or (revision, time_ns))
+    return PUT, EXPIRY_TABLE, expiry_key(record.table, record.key), None, pack_value(kept._asdict())
+
+
+def fence_key(record_key: str) -> str:
+    """The key in EXPIRY_TABLE whose presence stops the writes that would keep this record's expiry."""
+    return record_key + "/fence"
+
+
 def effective_records(ops: list[Operation], records: dict[int, Operation]) -> list[Operation]:
     """The expiry records to append to a batch. `records` has them by the position of their op in `ops`.
 
@@ -189,6 +225,9 @@ def read_expiry_record(packed: bytes | None) -> Expiring | None:
             "revision": int() as revision,
             "seconds": int() | float() as seconds,
         } if 0 < seconds <= EXPIRES_S_MAX and revision >= 0:
+            match value.get("origin"):
+                case [int() as index, int() as time_ns]:
+                    return Expiring(table, key, revision, seconds, (index, time_ns))
             return Expiring(table, key, revision, seconds)
     return None
 

@@ -12,6 +12,10 @@ A node without any port has no such grace period: its program may run for less t
 A node that was behind counts from when it caught up: never early, but late.
 The time between a backup and its restore does not count.
 
+A write that keeps the expiry replaces the record by one that names the first record as its origin, and the
+time counts from there. A stream of such writes would fail every conditional delete. So the leader first
+writes a fence, whose absence they require. The fence expires by itself, in case the leader fails.
+
 In memory are the records of the next ten minutes. The table is read again before that is over, and when many
 records in memory were replaced by later ones.
 """
@@ -48,11 +52,13 @@ _AGAIN_NS = _SECOND_NS
 _AHEAD_NS = 600 * _SECOND_NS
 _REPLACED_MAX = 100_000
 _AFTER_START_NS = 10 * _SECOND_NS
+_FENCE_S = 1
+_Operations = list[command.Operation]
 _Rows = list[tuple[str, Version]]
 
 
 class _Due(NamedTuple):
-    """A record, and when its row expires on the clock that never jumps."""
+    """A record or its origin, and when its row expires on the clock that never jumps."""
 
     at_ns: int
     address: str
@@ -82,7 +88,7 @@ class Expiry:
         self._log_ahead_ns: int | None = None
         self._due: list[_Due] = []
         self._due_max = _REPLACED_MAX
-        self._sent: dict[int, tuple[_Due, bool]] = {}
+        self._sent: dict[int, tuple[_Due | None, _Operations]] = {}
         self._next_id = 0
         self._read_at_ns = 0
         self._is_reading = False
@@ -164,6 +170,7 @@ class Expiry:
         record = command.read_expiry_record(packed)
         if record is None:
             return None
+        revision, written_ns = record.origin or (revision, written_ns)
         has_ns = round(record.seconds * _SECOND_NS)
         applied_ns = now_ns - self._applier.ages.of(revision, now_ns)
         if revision > self._start_index:
@@ -181,7 +188,7 @@ class Expiry:
         self._is_reading = False
 
     def _look_at(self, ripe: list[_Due]) -> None:
-        """Delete the rows whose record is still the same."""
+        """Delete the rows whose record is still the same, or continues it."""
         self._is_reading = True
         term = self._context.raft.term
 
@@ -199,39 +206,48 @@ class Expiry:
             self._is_reading = False
             for each, version in zip(ripe, versions, strict=True):
                 record = command.read_expiry_record(version[0]) if version is not None else None
-                if version is not None and version[1] == each.revision and record is not None:
-                    self._delete(each, record)
+                if version and record and each.revision in (version[1], record.origin and record.origin[0]):
+                    self._expire(each, record, version[1])
 
         self._repair.submit(self._context.io_threads.read, read, done)
 
     # --- deletes ---------------------------------------------------------------------------------
 
-    def _delete(self, due: _Due, record: command.Expiring | None) -> None:
-        """Delete a row and its record. Without a `record`, only that: the row was written again."""
+    def _expire(self, due: _Due, record: command.Expiring, revision: int) -> None:
+        """Delete a row and its record, which has this revision."""
         _, _, key = due.address.partition(command.SEPARATOR)
-        ops: list[command.Operation] = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, due.revision), None)]
-        if record is not None:
-            revision = record.revision or due.revision
-            ops.append((command.DELETE, record.table, record.key, (REVISION, revision), None))
+        cleanup: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
+        if record.origin is not None:
+            fence = command.fence_key(key)
+            *_, own_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
+            self._submit(None, [(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
+            cleanup.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
+        row = command.DELETE, record.table, record.key, (REVISION, record.revision or revision), None
+        self._submit(due, [*cleanup, row], cleanup)
+
+    def _submit(self, due: _Due | None, batch: _Operations, otherwise: _Operations) -> None:
+        """Send `batch`, and `otherwise` if a condition of it fails."""
         self._next_id += 1
-        self._sent[self._next_id] = due, record is not None
-        self._proposer.submit(self, (self._next_id,), (command.encode_batch(ops),))
+        self._sent[self._next_id] = due, otherwise
+        self._proposer.submit(self, (self._next_id,), (command.encode_batch(batch),))
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        """A condition that failed means that the row was written again."""
+        """A condition that failed means that the row was written again, and perhaps its record too."""
         for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
-            due, had_row = self._sent.pop(each, (None, False))
+            due, otherwise = self._sent.pop(each, (None, []))
             if due is None or outcome == Outcome.APPLIED:
                 continue
             if outcome != Outcome.CONDITION_FAILED:  # as by a pause of writes
                 self._try_again(due)
-            elif had_row:
-                self._delete(due, None)
+            elif otherwise:
+                self._submit(due, otherwise, [])
+            else:  # the new record may continue this one
+                heapq.heappush(self._due, due)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         """If this node leads no more, the next leader does it. What names no row is left alone."""
         for each in ids:
-            due, _ = self._sent.pop(each, (None, False))
+            due, _ = self._sent.pop(each, (None, []))
             if due is not None and not isinstance(error, BadInput | TooLarge):
                 self._try_again(due)
 

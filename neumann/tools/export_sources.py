@@ -153,4 +153,5 @@ def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
     record = command.read_expiry_record(values.from_json(row.value))
     if record is None:
         return None
-    return record, _ExpiryRecord(record.revision or row.revision, record.seconds, parse_time(row.time))
+    written_ns = record.origin[1] if record.origin else parse_time(row.time)
+    return record, _ExpiryRecord(record.revision or row.revision, record.seconds, written_ns)

@@ -1,0 +1,67 @@
+"""Keys that sort as the tuples they are made of (docs/internals/format.md#tuple-keys)."""
+
+from __future__ import annotations
+
+import re
+import reprlib
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID
+
+from neumann.errors import BadInput
+
+_END = "!"
+_ESCAPES = {code: f",{code:02x}" for code in range(ord(",") + 1)}
+"""Keeps the order of characters, and leaves none that sorts before `_END`."""
+_ESCAPED = re.compile(",(..)")
+_DIGITS_MAX = 26
+_COMPLEMENT = str.maketrans("0123456789", "9876543210")
+
+
+def key(*parts: str | int | datetime | UUID) -> str:
+    """A key that sorts as the tuple of its parts does: strings, integers, aware datetimes and UUIDs.
+
+    `scan(prefix=key(a))` yields exactly the keys whose first part is `a`."""
+    return "".join(_encode(part) + _END for part in parts)
+
+
+def split_key(key: str) -> tuple[Any, ...]:
+    """The parts of a key that `neumann.key` made, with datetimes in UTC. BadInput for any other key."""
+    with suppress(ValueError, TypeError, AttributeError, BadInput):
+        parts = tuple(map(_decode, key.split(_END)[:-1]))
+        if "".join(_encode(part) + _END for part in parts) == key:
+            return parts
+    raise BadInput(f"{reprlib.repr(key)} was not made by neumann.key")
+
+
+def _encode(part: object) -> str:
+    if isinstance(part, str):
+        return "s:" + part.translate(_ESCAPES)
+    if isinstance(part, int) and not isinstance(part, bool):
+        if abs(part) >= 10**_DIGITS_MAX:
+            raise BadInput(f"an integer in a key has at most {_DIGITS_MAX} digits")
+        digits = str(abs(part))
+        if part < 0:
+            return f"i:{chr(ord('Z') + 1 - len(digits))}{digits.translate(_COMPLEMENT)}"
+        return f"i:{chr(ord('a') - 1 + len(digits))}{digits}"
+    if isinstance(part, UUID):
+        return f"u:{part}"
+    if isinstance(part, datetime) and part.utcoffset() is not None:
+        try:
+            return f"t:{part.astimezone(UTC).replace(tzinfo=None).isoformat(timespec='microseconds')}Z"
+        except OverflowError:
+            raise BadInput(f"{part} is outside the years 1 to 9999 in UTC") from None
+    raise BadInput(
+        f"{reprlib.repr(part)} can't be a part of a key",
+        remedy="give a string, an integer, a UUID, or a datetime with a time zone",
+    )
+
+
+def _decode(part: str) -> object:
+    tag, text = part[:2], part[2:]
+    if tag == "s:":
+        return _ESCAPED.sub(lambda escape: chr(int(escape[1], 16)), text)
+    if tag == "i:":
+        return int(text[1:]) if text >= "a" else -int(text[1:].translate(_COMPLEMENT))
+    return UUID(text) if tag == "u:" else datetime.fromisoformat(text)
