@@ -125,12 +125,8 @@ class Repository:
             )
             with planned(env, request, files, dry_run=dry_run) as plan:
                 cut, base = plan.path.cut, plan.path.snapshot
-                state = (
-                    cut.index,
-                    cut.time_ns,
-                    base.manifest.snapshot_id if base.directory else "",
-                    plan.notes,
-                )
+                base_id = base.manifest.snapshot_id if base.directory else ""
+                state = cut.index, cut.time_ns, base_id, plan.notes
                 if dry_run:
                     return RestoreResult(*state, dry_run=True)
                 report = execute_plan(env, plan, progress)

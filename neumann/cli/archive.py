@@ -265,9 +265,8 @@ def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
     """WrongHistory if another cluster has archived there: a second one would spoil its archive."""
     own = call.node.get("/admin/cluster").body["cluster_id"]
     remedy = "give each cluster its own directory, in archive_command and here; archiving was not started"
-    require_own(
-        directory, Catalog(files, directory).cluster_ids(), bytes.fromhex(own), remedy, is_archiving=False
-    )
+    owners = Catalog(files, directory).cluster_ids()
+    require_own(directory, owners, bytes.fromhex(own), remedy, is_archiving=False)
 
 
 def _check_text(body: dict[str, Any]) -> str:

@@ -147,9 +147,7 @@ def newest_data(disk: Disk, paths: Paths) -> Manifest | None:
         remedy = "restore the missing files from a backup"
         if snapshots:
             options = "--data-dir", paths.root, "--snapshot", snapshots[0].manifest.snapshot_id
-            remedy += (
-                f"; or go back to an older state: {admin_command('init-cluster', '--bootstrap', *options)}"
-            )
+            remedy += f"; or go back: {admin_command('init-cluster', '--bootstrap', *options)}"
         raise Corrupt(f"{newer[-1]} is corrupt or incomplete", remedy=remedy)
     return snapshots[0].manifest if snapshots else None
 
