@@ -26,7 +26,7 @@ from neumann.replica.replica import Replica
 HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
 HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
 
-_WAIT = f"wait: {admin_command('cluster-status', '--wait', 300)}"
+_WAIT = f"wait: {admin_command('status', '--wait', 300)}"
 _START = "start {}, or check the network; a lost disk may stay empty"
 _FREE_SPACE = "free disk space on {}; see neumann-admin aside-list"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"

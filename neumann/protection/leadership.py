@@ -42,9 +42,9 @@ _SCHEDULE_S = 1.0
 _QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
 _ARCHIVER_FAILURES_MAX = 3
-_AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('cluster-status', '--wait', 300)}"
+_AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
 _CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
-_WAIT = f"wait a few seconds: {admin_command('cluster-status', '--wait', 30)}"
+_WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
 
 
 class Leadership:
