@@ -15,10 +15,11 @@ from typing import Any
 from neumann.env.wait import wait_until
 from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node.host import Host
+from neumann.replica.ranges import RangedCommand
 from neumann.replica.replica import Replica
 from neumann.replica.responses import FutureSink, Sink
 
-FORWARDED_WRITE = "leader.write"
+FORWARDED_WRITE, FORWARDED_WRITE_IF = "leader.write", "leader.write_if"
 REQUEST_TIMEOUT_S = 10.0
 LEADER_WAIT_S = 5.0
 LEADER_CHECK_S = 0.02
@@ -142,6 +143,14 @@ class ForwardedWrites:
         finally:
             self._bytes -= cost
 
+    async def accept(self, raw: RangedCommand) -> tuple[int, int]:
+        """Commit a transaction that another node has forwarded. NotLeader unless this node leads."""
+        ends_s = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
+        try:
+            return await _commit_here(raw, ends_s, self._host.running_replica())
+        except TimeoutError:
+            raise OutcomeUnknown(f"no response within {REQUEST_TIMEOUT_S:g} s", remedy=_REMEDY) from None
+
     def _take(self, size: int) -> int:
         """Reserve memory for a write of this size, and return what to give back; BackPressure if there is
         none."""
@@ -165,8 +174,11 @@ class ForwardedWrites:
     async def _commit(self, raw: bytes, timeout_s: float) -> tuple[int, int]:
         here = partial(_commit_here, raw, asyncio.get_running_loop().time() + timeout_s)
         wait_s = min(LEADER_WAIT_S, timeout_s)
+        method, params = FORWARDED_WRITE, list[object]((raw,))
+        if type(raw) is RangedCommand:
+            method, params = FORWARDED_WRITE_IF, [bytes(raw), raw.ranges.since, raw.ranges.spans]
         try:
-            response = await self._leader_calls.run(here, FORWARDED_WRITE, [raw], timeout_s, wait_s)
+            response = await self._leader_calls.run(here, method, params, timeout_s, wait_s)
         except TimeoutError:
             raise OutcomeUnknown(f"no response within {timeout_s:g} s", remedy=_REMEDY) from None
         except OutcomeUnknown as error:

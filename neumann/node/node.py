@@ -22,11 +22,12 @@ from neumann.format import command
 from neumann.node import counting, fencing, log_reads, operations, rejoin, status
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
-from neumann.node.forwarding import REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
+from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
 from neumann.node.host import Host
 from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import LocalReads, Queries, ScanPage, Scans
 from neumann.node.rejoin import Departure
+from neumann.node.transactions import Transactions
 from neumann.node.watching import Watching
 from neumann.query.statement import Params, QueryResult
 from neumann.replica import archiving, reader
@@ -52,6 +53,7 @@ class Node:
         self._restore_points = RestorePoints(host.env)
         self.scans = Scans(host.env, self._reads)
         self.watching = Watching(self._reads, host.config.limits)
+        self.transactions = Transactions(self._reads, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
         self.admin = Admin(host, self._leader_calls, self.scans, self.counts, self._restore_points)
 
@@ -166,6 +168,8 @@ class Node:
                 return await replica.reader.read_index()
             case "status", ():
                 return await self.status()
+            case "write_if" | "validate" | "leader.write_if", _:
+                return await self._call_for_transaction(method, params)
             case "scan", _:
                 return await self.scans.respond(params)
             case "watch", _:
@@ -186,6 +190,15 @@ class Node:
             case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
                 return await self.admin.call(method, given)
         raise BadInput(f"{method!r} with {len(params)} params is not a method of this server")
+
+    async def _call_for_transaction(self, method: str, params: Sequence[Any]) -> Any:
+        match params:
+            case (int() as since, [*spans], [*rows]) if method == "validate":
+                return await self.transactions.validate(since, spans, rows)
+            case (bytes() as raw, int() as since, [*spans]) if method != "validate":
+                ranged = await self.transactions.ranged(raw, since, spans)
+                return await (self._forwarded.accept if method == FORWARDED_WRITE_IF else self.write)(ranged)
+        raise BadInput("write_if takes a command, since and ranges; validate takes since, ranges and rows")
 
     async def _describe_snapshot(self, snapshot_id: str) -> dict[str, Any]:
         replica = self.host.running_replica()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from operator import attrgetter
@@ -156,6 +156,11 @@ class RecentChanges:
         if request != self._last_read[0]:
             self._last_read = request, self._collect(table, prefix, after)
         return self._last_read[1]
+
+    def frames_after(self, after: int) -> Iterator[tuple[int, dict[str, list[PackedChange]]]]:
+        """The last index and the changes by table of each kept frame that ends after that index."""
+        for position in range(bisect_right(self._last_indexes, after), len(self._frames)):
+            yield self._last_indexes[position], self._changes_of(position)
 
     def _collect(self, table: str, prefix: str, after: int) -> Page:
         first = bisect_right(self._last_indexes, after)

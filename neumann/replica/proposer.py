@@ -5,6 +5,7 @@
 - A refused command was not framed. A framed command gets its outcome, or "unknown".
 - A command of a session may be a repetition. If it is refused for any reason, but its first copy is already
   applied here, the client gets the response to that first copy.
+- A transaction's ranges are checked when its frame is made, because only then its place in the log is known.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 
-from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
+from neumann.errors import BackPressure, ConditionFailed, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.format import command as command_format
 from neumann.format import frame as frame_format
 from neumann.format import limits, special
@@ -21,14 +22,18 @@ from neumann.format.command import Command, Limits
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import Configuration
 from neumann.format.special import Special
+from neumann.replica.changes import RecentChanges
 from neumann.replica.context import Context
 from neumann.replica.log_time import LogTime
+from neumann.replica.ranges import RangedCommand, Ranges
 from neumann.replica.responses import FutureSink, Sink
 
 BACKLOG_HOLDS_PROPOSALS = 12
 """With this many unflushed memtables, no further write is framed."""
 _FRAME_BYTES_AIM = 1024 * 1024
 _FRAME_ENTRIES_AIM = 4096
+_FRAME_RANGE_CHECKS_AIM = 256
+"""Each check looks at all earlier commands of the frame, so their cost is quadratic."""
 _FRAME_BYTES_MAX = limits.FRAME_BODY_BYTES_MAX - frame_format.ARRAY_HEADER_BYTES
 _FRAMES_OUTSTANDING_MAX = 1
 """The next frame takes everything that queued until the last one was committed. Two outstanding frames would
@@ -68,6 +73,8 @@ class Proposer:
         self._flush_scheduled = False
         self._outstanding: deque[int] = deque()
         self._ended: NeumannError | None = None
+        self._range_checks = 0
+        self.changes: RecentChanges
         self.log_time = log_time
         self.pending: dict[int, PendingFrame] = {}
         self.pending_specials: dict[int, tuple[int, asyncio.Future[int]]] = {}
@@ -112,6 +119,8 @@ class Proposer:
             return None
         try:
             command = command_format.check(raw, self._own)
+            if type(raw) is RangedCommand:
+                self._check_ranges(raw.ranges, ())
         except NeumannError:
             return None
         frame = self._frame(Kind.DATA, [raw])
@@ -274,9 +283,11 @@ class Proposer:
         slices: list[_Slice] = []
         commands: list[Command] = []
         entries: list[bytes] = []
-        size = 0
+        size = self._range_checks = 0
         check, own, queue = command_format.check, self._own, self._queue
         while queue and size < _FRAME_BYTES_AIM and len(entries) < _FRAME_ENTRIES_AIM:
+            if self._range_checks >= _FRAME_RANGE_CHECKS_AIM and entries:
+                break
             sink, ids, raws = queue[0]
             run_bytes = len(raws[0]) if len(raws) == 1 else sum(map(len, raws))
             too_many = len(entries) + len(raws) > limits.FRAME_ENTRIES_MAX
@@ -289,6 +300,8 @@ class Proposer:
             count = len(commands)
             try:
                 for raw in raws:
+                    if type(raw) is RangedCommand:
+                        self._check_ranges(raw.ranges, commands)
                     commands.append(check(raw, own))
                 entries += raws
                 slices.append((sink, ids))
@@ -304,6 +317,20 @@ class Proposer:
             self.pending[first] = PendingFrame(frame.header.term, slices, commands, cost, now)
             self._outstanding.append(frame.header.last_index)
             self._raft.propose(frame)
+
+    def _check_ranges(self, ranges: Ranges, earlier: Sequence[Command]) -> None:
+        """Raise if an entry after `ranges.since` may write to them: an applied one, one of a pending frame,
+        or an `earlier` one of the new frame."""
+        self._range_checks += 1
+        if not self._context.leads:  # entries of earlier terms may be neither applied nor pending
+            raise NotLeader("this leader is not ready to check a transaction", remedy="try again")
+        if (
+            ranges.since > self._raft.last.index
+            or not ranges.advance(self.changes)
+            or any(ranges.are_written_by(frame.commands) for frame in self.pending.values())
+            or ranges.are_written_by(earlier)
+        ):
+            raise ConditionFailed(f"a range may have changed after index {ranges.since}; nothing was written")
 
     def _split_front(self) -> _Run:
         """Take as many commands of the first run in the queue as fit into one frame."""
@@ -331,11 +358,12 @@ class Proposer:
         size = 0
         for call_id, raw in zip(ids, raws, strict=True):
             try:
+                if type(raw) is RangedCommand:
+                    self._check_ranges(raw.ranges, commands)
                 commands.append(command_format.check(raw, self._own))
             except NeumannError as error:
-                self._metrics.proposals["refused"] += 1
                 self._unanswered_bytes -= _cost((raw,))
-                sink.failed([call_id], error)
+                self._refuse(sink, (call_id,), (raw,), error)
                 continue
             entries.append(raw)
             slices.append((sink, [call_id]))

@@ -124,7 +124,7 @@ class Replica(Context):
         # From a committed entry to a row, and reads.
         opened.lag.archived(self.wal.segments(), opened.manifest.archiving.through)
         self.applier = Applier(self, self.repair, self.proposer, opened.lag, opened.unsealed_entries)
-        changes = self.applier.changes
+        changes = self.proposer.changes = self.applier.changes
         self.watch_history = WatchHistory(self, self.repair, changes, opened.skipped_entries)
         self.reader = Reader(self, self.repair)
 

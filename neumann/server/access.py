@@ -43,13 +43,13 @@ _OPERATIONS = {
 }
 METHODS: Mapping[str, str] = {
     "hello": ANYBODY,
-    **dict.fromkeys(("get", "scan", "query", "tables", "watch"), "read"),
-    "write": "write",
+    **dict.fromkeys(("get", "scan", "query", "tables", "watch", "validate"), "read"),
+    **dict.fromkeys(("write", "write_if"), "write"),
     **dict.fromkeys(("log.describe", "log.read"), "backup"),
     **{method: operation.role for method, operation in _OPERATIONS.items()},
     **dict.fromkeys(("raft", "leader.write", "who", "announce", "leave", BESIDE, READ_INDEX), NODE),
     **dict.fromkeys(("snapshot.describe", "snapshot.read", "table.read", counting.METHOD), NODE),
-    **dict.fromkeys(("segment.read", "segment.find"), NODE),
+    **dict.fromkeys(("segment.read", "segment.find", "leader.write_if"), NODE),
 }
 """RPC method -> the role that it requires. With `require`, a method that is missing here is denied."""
 ADMINISTRATIVE = frozenset(method for method, operation in _OPERATIONS.items() if operation.changes_state)

@@ -144,8 +144,9 @@ METHOD_ROLES = by_name(
         "anybody": "hello",
         "metrics": """status, op.status, admin.status, op.members, admin.members, op.cluster_info,
             op.scrub_status, op.snapshot_list, op.restore_points, op.archive_status""",
-        "read": "get, scan, query, tables, watch, op.stats, op.wait_protected, admin.wait_protected",
-        "write": "write",
+        "read": """get, scan, query, tables, watch, validate, op.stats, op.wait_protected,
+            admin.wait_protected""",
+        "write": "write, write_if",
         "backup": """log.describe, log.read, snapshot, op.snapshot, admin.snapshot, op.snapshot_info,
             op.snapshot_content, op.snapshot_read, op.pause, admin.pause, op.resume, admin.resume,
             restore_point, op.restore_point, admin.restore_point, op.archive_flush, admin.archive_flush,
@@ -155,7 +156,7 @@ METHOD_ROLES = by_name(
             op.leader_transfer, admin.leader_transfer""",
         "node": """raft, leader.write, who, announce, leave, line.beside, leader.read_index,
             snapshot.describe, snapshot.read,
-            snapshot.count, table.read, segment.read, segment.find""",
+            snapshot.count, table.read, segment.read, segment.find, leader.write_if""",
     }
 )
 
