@@ -25,9 +25,11 @@ if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
+    from neumann.client.blocking_transaction import SyncTransaction
     from neumann.client.models import TypedRow
     from neumann.client.rows import Operation
     from neumann.client.tables import SyncTable, Table
+    from neumann.client.transaction import Transaction
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -91,8 +93,10 @@ __all__ = [
     "StepResult",
     "Store",
     "SyncTable",
+    "SyncTransaction",
     "Table",
     "TimelineInfo",
+    "Transaction",
     "TypedRow",
     "Verdict",
     "Verification",
@@ -113,9 +117,11 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "client": "Change Check Client Delete Extend Held Put Row Store",
+    "client.blocking_transaction": "SyncTransaction",
     "client.models": "TypedRow",
     "client.rows": "Operation",
     "client.tables": "SyncTable Table",
+    "client.transaction": "Transaction",
     "embedded.in_process": "EmbeddedStore",
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",

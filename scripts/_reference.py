@@ -268,7 +268,7 @@ def python() -> Iterator[str]:
     yield "this page from `neumann`; any other module can change in any release."
     for function in (neumann.open, neumann.connect, neumann.key, neumann.split_key):
         yield from ("", f"## `neumann.{function.__name__}`", *described(function))
-    for cls in (neumann.Store, neumann.Table, neumann.Repository, neumann.PastState):
+    for cls in (neumann.Store, neumann.Transaction, neumann.Table, neumann.Repository, neumann.PastState):
         yield from ("", f"## `{cls.__name__}`", "", inspect.getdoc(cls) or "")
         for name, method in inspect.getmembers(cls, inspect.isfunction):
             if not name.startswith("_") and name != "source":

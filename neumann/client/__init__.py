@@ -8,6 +8,7 @@ rows.py        rows and batch operations
 tables.py      typed tables; models.py converts their values
 arguments.py   argument validation
 watch.py       watches
+transaction.py transactions; blocking_transaction.py has them for neumann.sync
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
 backup.py      backups that a client takes
 background.py  work that outlives a call

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from neumann.client.arguments import items
+from neumann.client.blocking_transaction import BlockingTransactions
 from neumann.client.locks import Held, Lock
 from neumann.client.models import M
 from neumann.client.rows import Row, Update
@@ -20,7 +21,7 @@ T = TypeVar("T")
 _ROWS_A_TURN = 1000  # each fetch costs a thread switch
 
 
-class BlockingRows:
+class BlockingRows(BlockingTransactions):
     """The base of neumann.sync.Store, which provides the async store and the event loop."""
 
     _store: Store

@@ -11,6 +11,10 @@ when the server has not responded to any request for `timeout_s`.
 A rejection (Paused, BackPressure, DiskFull) means that nothing was written, and is raised immediately. After
 an attempt without a response it proves nothing about that attempt, so the client keeps retrying.
 
+The leader does not log that it refused a transaction's commit. After an attempt without a response, that
+attempt may still pass later. So the client then sends a command that cannot succeed, with the same serial:
+whichever is first in the log decides.
+
 The client pins the cluster id and the timeline of the first response. If they change, it raises WrongHistory
 or TimelineChanged.
 """
@@ -19,20 +23,30 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Self, cast
 
 from neumann.client import arguments
 from neumann.client.contact import Cluster, Contact
 from neumann.client.session import Session
 from neumann.client.store import Store
+from neumann.client.transaction import Span
 from neumann.client.urgent import UrgentContact
 from neumann.client.watch import WATCH_S
 from neumann.config import split_address
 from neumann.env import local
 from neumann.env.identity import process_id
 from neumann.env.tls import Credentials
-from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
+from neumann.errors import (
+    BadInput,
+    Forbidden,
+    NeumannError,
+    OutcomeUnknown,
+    Paused,
+    RefusedByState,
+    Unavailable,
+)
 from neumann.format import command
 from neumann.format.command import EXPIRY_LEVEL, Command
 from neumann.format.status import Status
@@ -45,6 +59,8 @@ _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
 """Errors that a leader change resolves. All others are raised to the caller."""
 _TIMEOUT_S = 10.0
+_VOID = command.batch([(command.CHECK, "neumann", "void", (command.REVISION, 0), None)])
+"""No row has revision 0."""
 
 
 class Client(Store):
@@ -179,7 +195,8 @@ class Client(Store):
     async def _commit(self, plain: Command) -> int:
         """Commit a command in this client's session.
 
-        If the session had expired before the first attempt, nothing was written, and a new one is used."""
+        If the session had expired before the first attempt, nothing was written, and a new one is used.
+        Fields after the command's seven are the further params of `write_if`."""
         contact, begun_s = self._here(), asyncio.get_running_loop().time()
         head, value = plain[:4], plain[6]
         while True:
@@ -188,13 +205,23 @@ class Client(Store):
             try:
                 raw = command.encode((*head, session.id, serial, value))
                 deadline = contact.deadline(begun_s, self._timeout_s)
-                (index, outcome), was_open = await self._until_known(raw, deadline)
+                (index, outcome), was_open = await self._until_known(raw, deadline, plain[7:])
             finally:
                 session.end(serial)
             if outcome == Outcome.SESSION_EXPIRED and contact.session is session:
                 contact.session = None
             if outcome != Outcome.SESSION_EXPIRED or was_open:
                 return index_of(index, outcome)
+
+    async def _commit_if(self, plain: Command, since: int, spans: Sequence[Span]) -> int:
+        with _needing_transactions():
+            return await self._commit((*plain, since, spans))
+
+    async def _validate(
+        self, since: int, spans: Sequence[Span], rows: Sequence[tuple[str, str, int]]
+    ) -> bool:
+        with _needing_transactions():
+            return bool(await self._call("validate", (since, spans, rows), repeatable=True))
 
     async def _commit_urgently(self, plain: Command) -> int:
         contact = self._here()
@@ -210,7 +237,9 @@ class Client(Store):
                 contact.session = Session(index_of(index, outcome))
             return contact.session
 
-    async def _until_known(self, raw: bytes, deadline: float) -> tuple[tuple[int, int], bool]:
+    async def _until_known(
+        self, raw: bytes, deadline: float, ranges: Sequence[object] = ()
+    ) -> tuple[tuple[int, int], bool]:
         """Retry a command that has a session until there is a response.
 
         Returns ((index, outcome), whether an earlier attempt may have reached the cluster).
@@ -223,7 +252,7 @@ class Client(Store):
                 async with asyncio.timeout_at(deadline):
                     link = await contact.link()
                 async with asyncio.timeout_at(min(deadline, loop.time() + _ATTEMPT_S)):
-                    index, outcome = await link.call("write", (raw,))
+                    index, outcome = await link.call("write_if" if ranges else "write", (raw, *ranges))
                     contact.responded_s = loop.time()
                     return (index, outcome), is_open
             except TimeoutError:
@@ -234,6 +263,11 @@ class Client(Store):
                 is_open = is_open or isinstance(caught, OutcomeUnknown)
                 if not is_open and caught.code not in _NOT_DONE:
                     raise
+            except NeumannError:
+                if not (ranges and is_open):
+                    raise
+                raw, ranges = command.with_session(command.encode(_VOID), *command.session_of(raw)), ()
+                continue
             if link is not None:
                 contact.leave(link)  # its machine may be dead
             if loop.time() + _RETRY_S >= deadline:
@@ -259,7 +293,9 @@ class Client(Store):
         repeatable = repeatable or method in ("get", "scan", "query", "tables", "status")
         async with contact.turns:
             deadline = contact.deadline(begun_s, self._timeout_s)
-            attempt_s = _ATTEMPT_S if method == "get" else math.inf  # other requests may take long
+            attempt_s = (
+                _ATTEMPT_S if method in ("get", "validate") else math.inf
+            )  # other requests may take long
             response = await self._request(
                 contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
             )
@@ -308,6 +344,21 @@ class Client(Store):
                 if link is not None:
                     contact.leave(link)
                 await asyncio.sleep(_RETRY_S)
+
+
+@contextmanager
+def _needing_transactions() -> Iterator[None]:
+    """Explain how a node before release 0.4.0 refuses a method. Only its wording tells that case apart."""
+    try:
+        yield
+    except (BadInput, Forbidden) as error:
+        if "is not a method of this server" not in error.message and "an unknown method" not in error.message:
+            raise
+        raise RefusedByState(
+            "a node is too old for this transaction; nothing was written",
+            remedy="upgrade every node to release 0.4.0 or later",
+            detail={"reason": "node_too_old"},
+        ) from error
 
 
 def _bytes_in(value: Any) -> int:

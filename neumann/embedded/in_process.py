@@ -127,8 +127,15 @@ class EmbeddedStore(Store):
     async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
         return await self._own_node().admin.run(name, **inputs)
 
-    async def _commit(self, plain: command.Command) -> int:
-        node, raw = self._writing_node(), command.encode(plain)
+    async def _validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
+        return await self._own_node().transactions.validate(since, spans, rows)
+
+    async def _commit_if(self, plain: command.Command, since: int, spans: Sequence[Any]) -> int:
+        ranged = await self._own_node().transactions.ranged(command.encode(plain), since, spans)
+        return await self._commit(plain, ranged)
+
+    async def _commit(self, plain: command.Command, encoded: bytes = b"") -> int:
+        node, raw = self._writing_node(), encoded or command.encode(plain)
         replica = node.host.replica
         if replica is not None and replica.raft.role == "leader":
             try:

@@ -74,6 +74,12 @@ class SimStore(Store):
         rows, cursor = await self._client.ask("scan", [table, start, stop, prefix, limit, reverse, stale])
         return rows, cursor
 
+    async def _commit_if(self, *_: object) -> int:
+        raise NotImplementedError
+
+    async def _validate(self, *_: object) -> bool:
+        raise NotImplementedError
+
     async def tables(self, *, stale: bool = False) -> list[str]:
         raise NotImplementedError
 

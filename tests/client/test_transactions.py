@@ -1,0 +1,411 @@
+"""Transactions through the public interface. A race is forced by writing from inside the function."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import BadInput, LockLost, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.format import rpc
+from tests.support import nodes
+from tests.support.cluster import Cluster
+
+
+@asynccontextmanager
+async def through_a_follower(root):
+    async with nodes.cluster(root) as running:
+        follower = next(one for one in running if not nodes.leads(one.node))
+        async with proxy(follower.node.config.node.listen) as address, connect(address) as db:
+            yield db
+
+
+def connect(address):
+    return neumann.connect(address, timeout_s=60)
+
+
+@asynccontextmanager
+async def proxy(address, intercept=None):
+    """Relays RPC, and keeps the client from finding another node. `intercept(method, send)` may replace the
+    (error, result) of a request, or return None to break the connection."""
+    tasks = set()
+
+    async def messages(reader):
+        unpacker = rpc.new_unpacker()
+        while data := await reader.read(65536):
+            unpacker.feed(data)
+            for message in unpacker:
+                yield message
+
+    async def send(request):
+        reader, writer = await asyncio.open_connection(*address.split(":"))
+        try:
+            writer.write(rpc.pack(request))
+            return (await anext(messages(reader)))[2:]
+        finally:
+            writer.close()
+
+    async def relay(request, writer):
+        method, forward = request[2], partial(send, request)
+        response = await (intercept(method, forward) if intercept else forward())
+        if response is None:
+            writer.close()
+            return
+        if method == "hello" and response[1]:
+            response[1]["leader"] = response[1]["node_id"]
+        writer.write(rpc.pack((rpc.RESPONSE, request[1], *response)))
+
+    async def serve(reader, writer):
+        with suppress(ConnectionError):
+            async for request in messages(reader):
+                tasks.add(asyncio.create_task(relay(request, writer)))
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    await asyncio.gather(*tasks)
+
+
+@pytest.fixture
+async def db(tmp_path):
+    async with neumann.open(tmp_path / "data", timeout_s=60) as store:
+        yield store
+
+
+async def keys(source, table="t", **bounds):
+    return [row.key async for row in source.scan(table, **bounds)]
+
+
+async def add_job(user, name, tx):
+    if len(await keys(tx, "jobs", prefix=f"{user}/")) >= 3:
+        raise OverflowError
+    tx.put("jobs", f"{user}/{name}", 1)
+
+
+async def runs_with(db, read, interfere, *, writes=True):
+    """How often a function runs if another write follows its first reads."""
+    runs = 0
+
+    async def function(tx):
+        nonlocal runs
+        runs += 1
+        await tx.get("other", "row")
+        await read(tx)
+        if runs == 1:
+            await interfere()
+        if writes:
+            tx.put("out", "row", runs)
+
+    await db.transact(function)
+    return runs
+
+
+@pytest.mark.parametrize("kind", ["in-process", "shared", "follower"])
+async def test_a_limit_holds_against_20_writers_and_unrelated_ranges_do_not_conflict(tmp_path, kind):
+    opened = (
+        through_a_follower(tmp_path)
+        if kind == "follower"
+        else neumann.open(tmp_path / "data", shared=kind == "shared", timeout_s=60)
+    )
+    async with opened as db:
+        calls = [db.transact(partial(add_job, "ann", n)) for n in range(20)]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert results.count(None) == 3 == len(await keys(db, "jobs"))
+        assert sum(isinstance(result, OverflowError) for result in results) == 17
+        for writes in (True, False):
+            assert await runs_with(db, keys, partial(db.put, "t", "a", 1), writes=writes) >= 2
+        if kind != "follower":  # where a spurious election may cause a retry
+            once = [db.transact(partial(add_job, n, 0), timeout_s=1e-9) for n in range(300)]
+            await asyncio.gather(*once)
+
+
+async def first(tx, **bounds):
+    async for row in tx.scan("t", **bounds):
+        return row
+
+
+@pytest.mark.parametrize("writes", [True, False])
+async def test_exactly_what_was_read_conflicts(db, writes):
+    for read, inside, outside in [
+        (lambda tx: tx.get("t", "b"), "b", "ac"),
+        (lambda tx: tx.get("t", "c"), "c", "bd"),
+        (partial(keys, start="b", stop="e"), "bcd", "aef"),
+        (partial(keys, prefix="c"), "c", "bd"),
+        (partial(keys, limit=2), "abcd", "ef"),
+        (partial(keys, limit=2, reverse=True), "defg", "abc"),
+        (partial(keys, after="d"), "efg", "cd"),
+        (partial(keys, after="d", reverse=True), "abc", "de"),
+        (first, "ab", "cd"),
+        (partial(keys, limit=0), "", "ab"),
+    ]:
+        for key in inside + outside:
+            await db.batch(
+                neumann.Put("t", k, 0) if k in "bdf" else neumann.Delete("t", k) for k in "abcdefg"
+            )
+            change = partial(db.delete, "t", key) if key in "bdf" else partial(db.put, "t", key, 1)
+            assert await runs_with(db, read, change, writes=writes) == 1 + (key in inside), (read, key)
+
+
+async def test_scans_merge_own_writes_across_pages(db):
+    rng, model = random.Random(1), {f"{n:04}" for n in range(0, 5000, 2)}
+    await db.batch(neumann.Put("t", key, 0) for key in model)
+
+    async def function(tx):
+        for key in (f"{n:04}" for n in rng.sample(range(5100), 600)):
+            if rng.random() < 0.5:
+                tx.put("t", key, [1])
+                model.add(key)
+                assert await tx.get("t", key) == neumann.Row("t", key, [1], 0, 0)
+            else:
+                tx.delete("t", key)
+                model.discard(key)
+                assert await tx.get("t", key) is None
+        for reverse in (False, True):
+            for limit in (None, 1, 1500):
+                assert await keys(tx, limit=limit, reverse=reverse) == sorted(model, reverse=reverse)[:limit]
+        return "result"
+
+    assert await db.transact(function) == "result"
+    assert await keys(db) == sorted(model)
+
+
+@pytest.mark.parametrize("ending", ["result", "exception", "invalid write"])
+async def test_a_state_that_never_existed_does_not_reach_the_caller(db, ending):
+    await db.put("t", "b", "token")
+    seen = []
+
+    async def count(tx):
+        a = await tx.get("t", "a")
+        if not seen:
+            await db.batch([neumann.Delete("t", "b"), neumann.Put("t", "a", "token")])
+        seen.append(bool(a) + bool(await tx.get("t", "b")))
+        if not seen[-1] and ending == "exception":
+            raise LookupError
+        if not seen[-1] and ending == "invalid write":
+            tx.put("t", "", 1)
+        return seen[-1]
+
+    assert await db.transact(count) == 1 and seen == [0, 1]
+
+
+async def test_a_write_that_is_queued_but_not_applied_conflicts(db):
+    writes = []
+
+    async def queue():
+        writes.extend(asyncio.create_task(db.put("t", str(n), 1)) for n in range(20))
+        await asyncio.sleep(0)
+
+    await asyncio.gather(*(db.put("busy", str(n), 1) for n in range(5)))  # no short path for the next write
+    assert await runs_with(db, keys, queue) >= 2
+    await asyncio.gather(*writes)
+
+
+@pytest.mark.parametrize("writes", [True, False])
+@pytest.mark.parametrize(("kept", "runs"), [(64 * 1024, 2), (16 * 1024 * 1024, 1)])
+async def test_long_history_is_searched_and_missing_history_is_a_conflict(tmp_path, kept, runs, writes):
+    async with neumann.open(tmp_path / "data", timeout_s=60, watch_bytes_max=kept) as db:
+
+        async def flood():
+            await asyncio.gather(*(db.put("busy", str(n), 1) for n in range(6000)))
+
+        assert await runs_with(db, keys, flood, writes=writes) == runs
+
+
+async def test_failures_write_nothing(db):
+    leaked = []
+
+    async def raises(tx):
+        leaked.append(tx)
+        tx.put("t", "a", 1)
+        raise KeyError("mine")
+
+    async def conflicts(tx):
+        await tx.get("other", "a")
+        await db.put("other", "a", 1)
+        tx.put("t", "a", 1)
+
+    with pytest.raises(KeyError):
+        await db.transact(raises)
+    with pytest.raises(RefusedByState):
+        leaked[0].put("t", "a", 1)
+    with pytest.raises(BadInput):
+        await db.transact(lambda tx: tx.put("t", "a", 1))
+    with pytest.raises(Unavailable) as raised:
+        await db.transact(conflicts, timeout_s=0.05)
+    assert raised.value.detail["reason"] == "conflict" and await keys(db) == []
+
+
+async def test_a_row_expires(db):
+    async def function(tx):
+        tx.put("t", "kept", 1, expires_in=0.01)
+        tx.put("t", "kept", 2)
+        tx.put("t", "gone", 1, expires_in=0.02)
+
+    await db.transact(function)
+    while await db.get("t", "gone"):
+        await asyncio.sleep(0.01)
+    assert await keys(db) == ["kept"]
+
+
+async def test_a_lost_lock_is_not_retried(db):
+    async with db.lock("job", ttl=60) as held:
+        await db.transact(partial(add_job, "ann", 1), held=held)
+    for function in (partial(add_job, "ann", 2), keys):
+        with pytest.raises(LockLost):
+            await db.transact(function, held=held)
+    assert await keys(db, "jobs") == ["ann/1"]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_sync_threads(tmp_path, shared):
+    def add(name, tx):
+        if len(list(tx.scan("jobs"))) < 3:
+            count = tx.get("t", "count")
+            tx.put("t", "count", count.value + 1 if count else 1)
+            tx.put("jobs", str(name), 1)
+            return True
+        return False
+
+    with neumann.sync.open(tmp_path / "data", shared=shared, timeout_s=60) as db:
+        with ThreadPoolExecutor(20) as pool:
+            assert sum(pool.map(lambda name: db.transact(partial(add, name)), range(20))) == 3
+        assert db.get("t", "count").value == 3
+        with pytest.raises(BadInput):
+            db.transact(keys)
+
+
+@asynccontextmanager
+async def intercepted(root, intercept, timeout_s=60):
+    async with (
+        nodes.one_node(config := nodes.config_of(root)) as node,
+        proxy(config.node.listen, intercept) as address,
+        neumann.connect(address, timeout_s=timeout_s) as db,
+    ):
+        yield node, db
+
+
+async def append(tx):
+    tx.put("t", str(len(await keys(tx))), 1)
+
+
+async def test_a_commit_whose_response_was_lost_is_applied_once(tmp_path):
+    commits = []
+
+    async def intercept(method, send):
+        response = await send()
+        commits.extend([response] * (method == "write_if"))
+        return None if method == "write_if" and len(commits) == 1 else response
+
+    async with intercepted(tmp_path, intercept) as (_, db):
+        await db.transact(append)
+        assert await keys(db) == ["0"] and len(commits) == 2
+
+
+async def test_a_delayed_commit_cannot_pass_after_its_second_copy_was_refused(tmp_path):
+    commits = []
+
+    async def intercept(method, send):
+        if method == "write_if":
+            commits.append(send)
+            if len(commits) == 1:
+                return None
+            if len(commits) == 2:  # as a leader without the history refuses, and a later one does not
+                return ("condition", "a range may have changed", {}), None
+            if len(commits) == 3:
+                await commits[0]()
+        return await send()
+
+    async with intercepted(tmp_path, intercept) as (_, db):
+        await db.transact(append)
+        assert await keys(db) == ["0"] and len(commits) == 3
+
+
+async def test_an_unknown_outcome_is_not_retried(tmp_path):
+    runs = []
+
+    async def intercept(method, send):
+        return None if method == "write_if" else await send()
+
+    async def function(tx):
+        runs.append(await append(tx))
+
+    async with intercepted(tmp_path, intercept, timeout_s=2) as (_, db):
+        with pytest.raises(OutcomeUnknown):
+            await db.transact(function, timeout_s=60)
+    assert len(runs) == 1
+
+
+async def test_a_node_without_the_methods_is_named_as_too_old(tmp_path):
+    async def intercept(method, send):
+        if method in ("write_if", "validate"):
+            return ("bad_input", f"{method!r} with 3 params is not a method of this server", {}), None
+        return await send()
+
+    async with intercepted(tmp_path, intercept) as (node, db):
+        for writes in (True, False):
+            with pytest.raises(RefusedByState) as raised:
+                await runs_with(db, keys, db.index, writes=writes)
+            assert raised.value.detail["reason"] == "node_too_old"
+        for method, params in [
+            ("write_if", (b"", 0, ((1,),))),
+            ("validate", (0, (), (1,))),
+            ("validate", ()),
+        ]:
+            with pytest.raises(BadInput):
+                await node.call(method, params)
+
+
+@pytest.mark.parametrize("kills", [1, pytest.param(8, marks=pytest.mark.slow)])
+async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, kills):
+    rng, done, users, is_over = random.Random(kills), [], [], False
+
+    async def transfer(source, target, tx):
+        for key, amount in ((source, -1), (target, 1)):
+            tx.put("accounts", key, (await tx.get("accounts", key)).value + amount)
+        own = await keys(tx, "receipts", prefix=source, reverse=True, limit=1)
+        tx.put("receipts", f"{source}{int(own[0][1:]) + 1 if own else 0:06}", 1)
+
+    async def total(tx):
+        return sum([(await tx.get("accounts", key)).value for key in "abcdef"])
+
+    async def transfers(db):
+        while not is_over:
+            done.append(await db.transact(partial(transfer, *rng.sample("abcdef", 2))))
+            assert await db.transact(total) == 600
+
+    async def limits(db):
+        while not is_over:
+            calls = [db.transact(partial(add_job, len(users), n)) for n in range(20)]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert results.count(None) == 3 and sum(isinstance(r, OverflowError) for r in results) == 17
+            users.append(len(users))
+
+    async def progress():
+        goal = len(done) + 10, len(users) + 1
+        while len(done) < goal[0] or len(users) < goal[1]:
+            await asyncio.sleep(0.01)
+
+    with Cluster(tmp_path, sections={"raft": {"heartbeat_ms": 50, "election_timeout_ms": 300}}) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        async with neumann.connect(cluster.contact, timeout_s=120, **cluster.access) as db:
+            await db.batch(neumann.Put("accounts", key, 100) for key in "abcdef")
+            async with asyncio.TaskGroup() as group:
+                for work in (transfers, transfers, transfers, limits):
+                    group.create_task(work(db))
+                for left in reversed(range(kills)):
+                    await progress()
+                    await asyncio.to_thread(lambda: cluster.leader().kill())
+                    await progress()
+                    if left:
+                        await asyncio.to_thread(cluster.start)
+                is_over = True
+            assert await db.transact(total) == 600
+            assert len(await keys(db, "receipts")) == len(done)
+            assert len(await keys(db, "jobs")) == 3 * len(users)
