@@ -10,6 +10,8 @@ arguments.py   argument validation
 watch.py       watches
 transaction.py transactions; blocking_transaction.py has them for neumann.sync
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
+held.py        what the holder of a lock gets
+leading.py     runs a function in one instance
 backup.py      backups that a client takes
 background.py  work that outlives a call
 blocking_rows.py  updates, scans, watches and locks for neumann.sync

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
@@ -15,7 +16,7 @@ from neumann.client.store import Store
 from neumann.client.tables import SyncTable
 from neumann.client.watch import Change
 from neumann.env.loop_thread import LoopThread, Turns
-from neumann.errors import Unavailable
+from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
 _ROWS_A_TURN = 1000  # each fetch costs a thread switch
@@ -79,20 +80,21 @@ class BlockingRows(BlockingTransactions):
 
     def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
-    ) -> Iterator[Change]:
+    ) -> SyncWatch:
         """Each put and delete in a table, once and in order; see neumann.Store.watch.
 
-        The watch starts before this call returns. Iterating blocks until the next change."""
+        The watch starts before this call returns. Iterating blocks until the next change, or until any
+        thread calls its `close`."""
         changes = self._store.watch(table, prefix=prefix, since=since, with_rows=with_rows)
         if since is None:
             self._run(self._store._await_watches())
-        return self._iterate(changes)
+        return SyncWatch(self, changes)
 
     @contextmanager
     def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
         """A cluster-wide lock; see neumann.Store.lock.
 
-        A thread cannot be interrupted, so if the lock is lost, the end of the block raises LockLost."""
+        A thread cannot be interrupted, so a long block tests `held.is_lost`. Its end then raises LockLost."""
         lock = Lock(self._store, name, ttl, wait_s)
         try:
             yield self._run(lock.acquire())
@@ -104,9 +106,18 @@ class BlockingRows(BlockingTransactions):
         if not lock.is_inherited:
             self._run(lock.release(check=True))
 
-    def _iterate(self, changes: AsyncIterator[Change]) -> Iterator[Change]:
-        while (change := self._run(_next(changes))) is not None:
-            yield change
+    def lead(self, name: str, function: Callable[[Held], T], *, ttl: float = 10.0) -> T:
+        """See neumann.Store.lead. `function` runs in this thread, and must return once `held.is_lost`."""
+        while True:
+            try:
+                with self.lock(name, ttl=ttl) as held:
+                    try:
+                        return function(held)
+                    except ConditionFailed:
+                        self._run(self._store._raise_if_lost(held))
+                        raise
+            except NeumannError as error:
+                self._run(self._store._step_down(name, error))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the store's event loop and wait for it. An interrupt cancels it."""
@@ -116,8 +127,40 @@ class BlockingRows(BlockingTransactions):
         raise NotImplementedError
 
 
-async def _next(changes: AsyncIterator[Change]) -> Change | None:
-    return await anext(changes, None)
+class SyncWatch(Iterator[Change]):
+    """The changes of a watch of `neumann.sync`. One thread iterates, and any thread may call `close`."""
+
+    def __init__(self, store: BlockingRows, changes: AsyncIterator[Change]) -> None:
+        self._store, self._changes = store, changes
+        self._is_closed = False
+        self._waiting: asyncio.Task[Any] | None = None
+
+    def __next__(self) -> Change:
+        if self._is_closed or (change := self._store._run(self._next())) is None:
+            raise StopIteration
+        return change
+
+    def close(self) -> None:
+        """End the iteration without an error, also if it is waiting for a change."""
+        self._is_closed = True
+        if self._waiting is not None:
+            with suppress(Unavailable, OutcomeUnknown):  # closing the store has ended the wait
+                self._store._run(self._interrupt())
+
+    async def _next(self) -> Change | None:
+        self._waiting = asyncio.current_task()  # set first, so either `close` sees it or this sees the flag
+        try:
+            return None if self._is_closed else await anext(self._changes, None)
+        except asyncio.CancelledError:
+            if not self._is_closed:
+                raise
+            return None
+        finally:
+            self._waiting = None
+
+    async def _interrupt(self) -> None:
+        if self._waiting is not None:
+            self._waiting.cancel()
 
 
 async def _take(rows: AsyncIterator[Row]) -> list[Row]:

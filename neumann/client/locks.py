@@ -14,15 +14,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple
 
 from neumann.client import arguments
+from neumann.client.held import Held, Lease, row_is_gone
 from neumann.client.lock_queue import Contender, persist, removal
-from neumann.client.rows import Check, Extend, batch_of
+from neumann.client.rows import Extend, batch_of
 from neumann.client.watch import Watchable
+from neumann.env.clock import RealClock
 from neumann.env.identity import process_id
 from neumann.errors import BadInput, ConditionFailed, LockLost, LockTimeout, NeumannError, OutcomeUnknown
 from neumann.format.command import LOCK_TABLE, is_number
+
+__all__ = ["TTL_S_MIN", "Held", "Lock", "hold"]
 
 TTL_S_MIN = 1.0
 _RENEW_RETRY_S = 0.1
@@ -30,18 +33,6 @@ _RELEASE_S = 10.0
 """How long the end of a block waits for the release. After that, the release continues in the background."""
 _CLEANUP_S = 0.5
 """The same after an exception or a cancellation, which an unreachable cluster must not hold up."""
-
-
-class Held(NamedTuple):
-    """A held lock. `number` is its fencing token: higher than that of every earlier holder."""
-
-    name: str
-    number: int
-
-    @property
-    def check(self) -> Check:
-        """A condition for a batch, which then fails unless this holder still has the lock."""
-        return Check(LOCK_TABLE, self.name, if_revision=self.number)
 
 
 class Lock:
@@ -63,6 +54,7 @@ class Lock:
         self._process = process_id()
         self._number = 0
         self._expires_s = 0.0
+        self._expires_ns = 0  # for other threads: the time of a blocked event loop may stand still
         self._renewing: asyncio.Task[None] | None = None
 
     @property
@@ -83,7 +75,18 @@ class Lock:
             text = f"the lock {self._name!r} was not acquired within {self._wait_s:g} s"
             raise LockTimeout(text, remedy="try again later, or raise wait_s", detail={"name": self._name})
         self._renewing = asyncio.create_task(self._keep_alive())
-        return Held(self._name, self._number)
+        held = Lease(self._name, self._number)
+        held.is_valid = self._is_valid
+        return held
+
+    def _is_valid(self) -> bool:
+        is_renewed = self._renewing is not None and self.lost is None and not self.is_inherited
+        return is_renewed and RealClock.monotonic_ns() < self._expires_ns
+
+    def _extend(self, sent_s: float) -> None:
+        """Count the lease from when a successful request was sent."""
+        now_ns, self._expires_s = RealClock.monotonic_ns(), sent_s + self._ttl
+        self._expires_ns = now_ns + round((self._expires_s - asyncio.get_running_loop().time()) * 1e9)
 
     async def release(self, *, check: bool) -> None:
         """Release the lock, if it was acquired. With `check`, raise LockLost unless it was held until now."""
@@ -101,7 +104,7 @@ class Lock:
         if check and self.lost is not None:
             raise self.lost
         if check and was_gone.done() and was_gone.result():
-            raise self._gone()
+            raise row_is_gone(self._name)
 
     async def _contend(self) -> bool:
         loop = asyncio.get_running_loop()
@@ -110,7 +113,8 @@ class Lock:
             try:
                 if (number := await contender.acquire(wait=self._wait_s != 0)) is None:
                     return False
-                self._number, self._expires_s = number, contender.sent_s + self._ttl
+                self._number = number
+                self._extend(contender.sent_s)
                 if loop.time() >= self._expires_s - self._ttl / 2:  # the response was late
                     await self._renew(loop.time() + self._ttl)
                 if loop.time() < self._expires_s:
@@ -146,12 +150,12 @@ class Lock:
                     try:
                         await self._store._commit_urgently(renewal)
                     except ConditionFailed:
-                        raise self._gone() from None
+                        raise row_is_gone(self._name) from None
                     except NeumannError as error:
                         cause = error
                         await asyncio.sleep(_RENEW_RETRY_S)
                     else:
-                        self._expires_s = sent_s + self._ttl
+                        self._extend(sent_s)
                         return
         raise self._expired(cause)
 
@@ -189,10 +193,6 @@ class Lock:
         except NeumannError:
             return False  # the lease was valid when the block ended
         return row is None or row.revision != self._number
-
-    def _gone(self) -> LockLost:
-        text = f"the lock {self._name!r} was lost: its row has expired, or was deleted or replaced"
-        return LockLost(text, detail={"name": self._name})
 
     def _expired(self, cause: NeumannError | None) -> LockLost:
         reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"

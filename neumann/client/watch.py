@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from neumann.client import arguments
 from neumann.client.background import Background
-from neumann.client.tables import Tables
+from neumann.client.leading import Leading
 from neumann.errors import Compacted
 from neumann.format import command
 
@@ -64,7 +64,7 @@ class _Start:
         return self._index
 
 
-class Watchable(Tables):
+class Watchable(Leading):
     """Rows that can be watched. A subclass awaits `_background.drain()` before it closes."""
 
     @cached_property

@@ -1,0 +1,123 @@
+"""`lead`, `held.is_lost`, and closing a sync watch from another thread."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import Put
+from neumann.errors import BadInput, ConditionFailed, LockLost, Unavailable
+
+
+@pytest.fixture(scope="module", params=[False, True], ids=["in-process", "shared"])
+def db(request, tmp_path_factory):
+    with neumann.sync.open(tmp_path_factory.mktemp("db"), shared=request.param) as store:
+        yield store
+
+
+async def test_another_instance_leads_when_the_leader_fails(tmp_path):
+    started, failing = asyncio.Queue(), asyncio.Event()
+
+    async def first(held):
+        started.put_nowait(held)
+        await failing.wait()
+        raise KeyError
+
+    async def second(held):
+        return held
+
+    async with neumann.open(tmp_path) as db:
+        leader = asyncio.create_task(db.lead("boss", first))
+        held = await started.get()
+        follower = asyncio.create_task(db.lead("boss", second))
+        while "neumann_lock_queue" not in await db.tables():
+            await asyncio.sleep(0.01)
+        assert not follower.done() and not held.is_lost
+        failing.set()
+        with pytest.raises(KeyError):
+            await leader
+        assert (await follower).number > held.number and held.is_lost
+
+
+async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
+    turns = []
+
+    async def work(held):
+        turns.append(held.number)
+        if len(turns) < 3:
+            await db.delete("locks", "boss")
+        if len(turns) == 1:
+            await asyncio.Event().wait()
+        return await db.batch([held.check, Put("t", "turn", held.number)])
+
+    async with neumann.open(tmp_path) as db:
+        await db.lead("boss", work, ttl=3)
+        assert len(turns) >= 3 and (await db.get("t", "turn")).value == turns[-1]
+        assert not asyncio.current_task().cancelling()
+
+
+@pytest.mark.parametrize("shared", [False, True])
+async def test_a_store_that_is_not_open_does_not_wait_to_lead(tmp_path, shared):
+    with pytest.raises(Unavailable):
+        await asyncio.wait_for(neumann.open(tmp_path, shared=shared).lead("boss", asyncio.sleep), 30)
+
+
+def test_a_sync_leader_stops_its_loop_and_leads_again(db):
+    turns = []
+
+    def work(held):
+        turns.append(threading.current_thread())
+        if len(turns) == 1:
+            db.delete("locks", "boss")
+            while not held.is_lost:
+                time.sleep(0.01)
+        return len(turns)
+
+    assert db.lead("boss", work, ttl=2) >= 2 and set(turns) == {threading.current_thread()}
+
+
+def test_other_errors_end_the_call(db):
+    with pytest.raises(ConditionFailed):
+        db.lead("failing", lambda held: db.batch([held.check, Put("t", "k", 1, if_revision=1)]))
+    with pytest.raises(BadInput):
+        db.lead("failing", id, ttl=0)
+    assert db.get("locks", "failing") is None
+
+
+def test_held_is_still_a_pair(db):
+    with db.lock("pair") as held:
+        name, number = held
+        copy = pickle.loads(pickle.dumps(held))
+        assert held == copy == neumann.Held(name, number) and repr(held) == repr(copy)
+        assert not held.is_lost and copy.is_lost
+    assert held.is_lost
+
+
+async def test_a_lease_is_lost_while_the_event_loop_is_blocked(tmp_path):
+    async with neumann.open(tmp_path) as db:
+        with pytest.raises(LockLost):
+            async with db.lock("blocked", ttl=1) as held:
+                while not held.is_lost:
+                    time.sleep(0.01)
+                time.sleep(0.01)
+
+
+def test_another_thread_closes_a_waiting_watch(db):
+    changes, seen = db.watch("watched"), threading.Semaphore(0)
+    with ThreadPoolExecutor(1) as thread:
+        keys = thread.submit(lambda: [seen.release() or change.key for change in changes])
+        db.put("watched", "a", 1)
+        seen.acquire()
+        db.index()
+        changes.close()
+        assert keys.result(30) == ["a"]
+    db.put("watched", "b", 1)
+    changes.close()
+    assert list(changes) == []
