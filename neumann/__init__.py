@@ -5,7 +5,7 @@
         await db.put("cities", "berlin", {"population": 3_700_000})
         row = await db.get("cities", "berlin")
 
-Both return a `Store`. Only `neumann`, `neumann.sync` and `neumann.errors` are public.
+Both return a `Store`. Only `neumann`, `neumann.sync`, `neumann.errors` and `neumann.contrib` are public.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
+    from neumann.client.blocking_rows import SyncWatch
     from neumann.client.blocking_transaction import SyncTransaction
     from neumann.client.models import TypedRow
     from neumann.client.rows import Operation
@@ -94,6 +95,7 @@ __all__ = [
     "Store",
     "SyncTable",
     "SyncTransaction",
+    "SyncWatch",
     "Table",
     "TimelineInfo",
     "Transaction",
@@ -118,6 +120,7 @@ _EXPORTS = {
     "backup.verify": "Verification",
     "client": "Change Check Client Delete Extend Held Put Row Store",
     "client.blocking_transaction": "SyncTransaction",
+    "client.blocking_rows": "SyncWatch",
     "client.models": "TypedRow",
     "client.rows": "Operation",
     "client.tables": "SyncTable Table",

@@ -264,8 +264,8 @@ def python() -> Iterator[str]:
     yield "([errors](errors.md)). `neumann.sync.open` and `neumann.sync.connect` return a store with the same"
     yield "methods without `await`."
     yield ""
-    yield "Only the modules `neumann`, `neumann.sync` and `neumann.errors` are public. Import the types on"
-    yield "this page from `neumann`; any other module can change in any release."
+    yield "Only `neumann`, `neumann.sync`, `neumann.errors` and `neumann.contrib` are public. Import the"
+    yield "types on this page from `neumann`; any other module can change in any release."
     for function in (neumann.open, neumann.connect, neumann.key, neumann.split_key):
         yield from ("", f"## `neumann.{function.__name__}`", *described(function))
     for cls in (neumann.Store, neumann.Transaction, neumann.Table, neumann.Repository, neumann.PastState):

@@ -44,7 +44,7 @@ def test_it_has_every_method_of_the_store_with_the_same_parameters() -> None:
                 assert [p.name for p in mirrored] == list(inspect.signature(method).parameters)
                 continue
             assert [str(p) for p in mirrored] == [
-                str(p) for p in inspect.signature(method).parameters.values()
+                str(p).replace("Awaitable[T]", "T") for p in inspect.signature(method).parameters.values()
             ]
 
 

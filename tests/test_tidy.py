@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Read from the top, imports go down only; names on one line do not import each other.
 LAYERS = (
     ("__main__",),
-    ("cli",),
+    ("cli", "contrib"),
     ("sync",),
     ("__init__",),
     ("shared",),
@@ -294,7 +294,7 @@ def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list
     for module in modules:
         constants = {str(node.value) for node in module.nodes if isinstance(node, ast.Constant)}
         below[module.name] |= constants & by_name.keys()
-    public = {name for name in by_name if _part(name) in ("__main__", "sync", "client", "shared")}
+    public = {name for name in by_name if _part(name) in ("__main__", "sync", "client", "shared", "contrib")}
     waiting, alive = {*entry_points, *public, "neumann"} & by_name.keys(), set[str]()
     while waiting:
         name = waiting.pop()

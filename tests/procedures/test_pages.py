@@ -7,6 +7,7 @@ from tests.support.pages import DOCS, blocks
 EXECUTED = {
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
+    "guides/frameworks.md": {"python"},  # tests/test_contrib.py
     "guides/http.md": {"console", "sh"},  # test_http_page.py
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py

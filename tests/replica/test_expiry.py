@@ -245,3 +245,18 @@ async def test_a_time_that_is_no_number_is_refused(tmp_path, seconds):
                 pass
         with pytest.raises(BadInput, match="number of seconds"):
             await db.batch([Extend("t", "k", if_revision=1, expires_in=seconds)])
+
+
+async def test_a_kept_expiry_counts_from_the_first_write(tmp_path: Path, clock: Clock) -> None:
+    async with neumann.open(str(tmp_path)) as db:
+        await db.increment("t", "near", expires_in=100)
+        await db.increment("t", "far", expires_in=10_000)  # the leader finds it by reading the table again
+        for name, ends_s in (("near", 100), ("far", 10_000)):
+            clock.passed_s = ends_s - 20
+            assert [await db.increment("t", name, expires_in=0.01) for _ in range(2)] == [2, 3]
+            await beat(db)
+            assert await db.get("t", name) is not None
+            clock.passed_s = ends_s + 15
+            async with asyncio.timeout(20):
+                while await db.increment("t", name) > 1:
+                    pass

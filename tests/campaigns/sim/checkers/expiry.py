@@ -1,7 +1,7 @@
 """Rows that expire: the leader deletes none before its time is over, and locks pass to higher numbers only.
 
 A record says how many seconds a row has. They are counted in true time, from when any node first committed
-the record to when any node first committed the delete.
+the record, or its origin, to when any node first committed the delete.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Expiry:
                 record = self._committed.model.value_at((table, key), condition[1])
                 assert record is not None
                 row = msgpack.unpackb(record)
-                lived_s = now_s - self._written_s[condition[1]]
+                lived_s = now_s - self._written_s[row.get("origin", condition[1:])[0]]
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,
                     f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",

@@ -1,0 +1,104 @@
+"""The backends for Django and APScheduler, and the programs of their guide."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import neumann.sync
+from neumann.contrib import django
+from neumann.contrib.apscheduler import NeumannJobStore
+from tests.support.pages import DOCS, blocks
+
+SETTINGS, SCHEDULER = (block.text for block in blocks(DOCS / "guides/frameworks.md"))
+LATER = datetime(2999, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture(scope="module", params=["directory", "cluster"])
+def cache(request, tmp_path_factory, free_ports):
+    path = tmp_path_factory.mktemp("cache")
+    if request.param == "cluster":
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        django._stores["node"] = neumann.sync.open(path, listen=address)
+    yield django.NeumannCache(path if request.param == "directory" else f"neumann://{address}", {})
+    while django._stores:
+        django._stores.popitem()[1].close()
+
+
+def test_the_cache_holds_any_value(cache):
+    values = {"none": None, "flag": True, "huge": 2**70, "bytes": b"x", "time": LATER, "zero": 0}
+    cache.set_many(values, timeout=10**12)
+    assert cache.get_many([*values, "missing"]) == values and cache.get("flag") is True
+    assert not cache.add("none", 1) and not cache.add("none", 1, timeout=0) and cache.get("none", 5) is None
+    assert cache.add("new", 1, timeout=0) and "new" not in cache
+    assert [cache.delete("zero"), cache.delete("zero"), cache.touch("zero")] == [True, False, False]
+    cache.clear()
+    assert cache.get_many(values) == {}
+
+
+def test_increments_are_atomic_and_keep_the_timeout(cache):
+    cache.set("hits", 0, timeout=None)
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(lambda _: asyncio.run(cache.aincr("hits")), range(20))) == [*range(1, 21)]
+    cache.set("forever", 1, timeout=600)
+    assert cache.touch("forever", None) and cache.touch("hits", 0.3)
+    with pytest.raises(ValueError):
+        while True:
+            cache.incr("hits")
+            time.sleep(0.02)
+    assert cache.get("forever") == 1
+
+
+def run(program, directory):
+    (directory / "program.py").write_text(program)
+    done = subprocess.run([sys.executable, "program.py"], cwd=directory, capture_output=True, text=True)
+    assert done.returncode == 0 and not done.stderr, done.stderr
+    return done.stdout.strip()
+
+
+@pytest.mark.slow
+def test_a_session_outlives_its_process(tmp_path):
+    setup = f"""{SETTINGS}
+from django.conf import settings
+settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
+from django.contrib.sessions.backends.cache import SessionStore
+"""
+    session = run(setup + "s = SessionStore(); s['user'] = 'ann'; s.save(); print(s.session_key)", tmp_path)
+    assert run(setup + f"print(SessionStore({session!r})['user'])", tmp_path) == "ann"
+
+
+@pytest.mark.slow
+def test_the_leader_runs_the_job(tmp_path):
+    assert run(SCHEDULER, tmp_path) == "the report has run"
+
+
+def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
+    with neumann.sync.open(tmp_path) as db:
+        store = NeumannJobStore(db)
+        scheduler = BackgroundScheduler(jobstores={"default": store}, timezone=UTC)
+        scheduler.start(paused=True)
+        for name, days in (("a", 2), ("b", 1), ("paused", 0), ("broken", 0), ("c", 3)):
+            scheduler.add_job(print, "date", run_date=LATER + timedelta(days), id=name)
+        with pytest.raises(ConflictingIdError):
+            scheduler.add_job(print, id="a")
+        scheduler.pause_job("paused")
+        scheduler.modify_job("b", name="same time")
+        db.update("apscheduler_jobs", neumann.key("job", "broken"), lambda job: job | {"state": b"?"})
+        assert [job.id for job in store.get_due_jobs(LATER + timedelta(2))] == ["b", "a"]
+        assert [job.id for job in store.get_all_jobs()] == ["b", "a", "c", "paused"]
+        assert store.get_next_run_time() == LATER + timedelta(1)
+        scheduler.remove_job("b")
+        with pytest.raises(JobLookupError):
+            store.remove_job("b")
+        assert store.lookup_job("b") is None and store.get_next_run_time() == LATER + timedelta(2)
+        scheduler.remove_all_jobs()
+        scheduler.shutdown()
+        assert db.tables() == [] and store.get_next_run_time() is None
