@@ -40,11 +40,11 @@ def test_it_has_every_method_of_the_store_with_the_same_parameters() -> None:
     for name, method in inspect.getmembers(neumann.Store, inspect.isfunction):
         if not name.startswith("_"):
             mirrored = inspect.signature(getattr(Store, name)).parameters.values()
-            if name == "transact":  # its function has no await either
+            if name in ("transact", "lead"):  # its function has no await either
                 assert [p.name for p in mirrored] == list(inspect.signature(method).parameters)
                 continue
             assert [str(p) for p in mirrored] == [
-                str(p).replace("Awaitable[T]", "T") for p in inspect.signature(method).parameters.values()
+                str(p) for p in inspect.signature(method).parameters.values()
             ]
 
 
