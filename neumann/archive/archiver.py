@@ -103,9 +103,7 @@ class ArchivedLog(Protocol):
         """What the applied log says about archiving."""
         ...
 
-    def history(self) -> History:
-        """The history of this cluster."""
-        ...
+    def history(self) -> History: ...
 
     def first_retained_index(self) -> int:
         """The first index that this node's log still holds."""

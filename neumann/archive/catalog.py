@@ -309,7 +309,6 @@ class Catalog:
         return scan
 
     def read(self, segment: SegmentFile) -> bytes:
-        """The segment's bytes."""
         return self._parts.get(segment.path) or self.read_path(segment.path)
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:

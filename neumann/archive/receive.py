@@ -147,7 +147,6 @@ class Parts:
 
     @property
     def part_bytes(self) -> int:
-        """The size of the parts."""
         return len(self._held)
 
     def resume(self) -> None:

@@ -78,7 +78,6 @@ class Columns(NamedTuple):
     times: Sequence[int]
 
     def version(self, position: int) -> Version:
-        """The version of the row at that position."""
         return self.values[position], self.revisions[position], self.times[position]
 
     def count_tombstones(self) -> int:

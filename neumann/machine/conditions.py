@@ -25,7 +25,6 @@ class Condition(NamedTuple):
 
 
 def conditions_of(command: Command) -> list[Condition]:
-    """All conditions of a valid command."""
     code, table, key, condition, _, _, operations = command
     rows = [row[1:4] for row in operations] if code == BATCH else [(table, key, condition)]
     return [

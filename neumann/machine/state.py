@@ -38,7 +38,6 @@ class MachineState:
 
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> MachineState:
-        """The state in a snapshot."""
         return cls(
             manifest.configuration,
             manifest.point.index,

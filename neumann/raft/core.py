@@ -51,7 +51,6 @@ class Raft:
 
     @property
     def node_id(self) -> str:
-        """This node."""
         return self._state.node_id
 
     @property
@@ -61,7 +60,6 @@ class Raft:
 
     @property
     def term(self) -> int:
-        """The current term."""
         return self._state.term
 
     @property

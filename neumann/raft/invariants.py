@@ -64,7 +64,6 @@ def observe(core: Raft) -> Observation:
 
 
 def check(core: Raft) -> None:
-    """Check a core in one state."""
     log = core.log
     assert log.base.index <= core.commit_index <= log.last.index
     assert core.applied_index <= core.commit_index

@@ -14,7 +14,6 @@ from neumann.restore.path import Survey, Window
 
 
 def window_json(window: Window) -> dict[str, Any]:
-    """A window for JSON."""
     return {
         "timeline": window.timeline,
         "first_index": window.first_index,

@@ -112,7 +112,6 @@ def _pool(snapshots: str) -> str:
 
 
 def newest_complete(disk: Files, directory: str) -> Published | None:
-    """The newest complete snapshot, or None."""
     return next((p for p in list_published(disk, directory) if p.complete), None)
 
 

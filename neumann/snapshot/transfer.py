@@ -77,7 +77,6 @@ def read_table(disk: Disk, paths: Paths, name: str, offset: int, length: int) ->
 
 
 def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
-    """Bytes of a segment of the log."""
     if names.parse_segment(name) is None:
         raise BadInput(f"{name!r} is not a segment")
     return _read(disk, f"{paths.wal}/{name}", offset, length)

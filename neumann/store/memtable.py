@@ -80,7 +80,6 @@ class FrozenMemtable:
 
     @property
     def rows(self) -> Rows:
-        """All rows."""
         return self._memtable.rows
 
     @cached_property

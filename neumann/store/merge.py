@@ -80,7 +80,6 @@ def _newest(runs: list[Columns]) -> Columns:
 
 
 def without_tombstones(rows: Columns) -> Columns:
-    """The rows that are not tombstones."""
     if not rows.count_tombstones():
         return rows
     is_live = [value is not None for value in rows.values]

@@ -198,12 +198,10 @@ class Log:
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster of all its segments."""
         return self.files.cluster_id
 
     @property
     def timeline(self) -> Timeline:
-        """The timeline of all its segments."""
         return self.files.timeline
 
     def has_dropped(self, first_index: int) -> bool:

@@ -40,7 +40,6 @@ class TwoSlotFile(Generic[T]):
         self._failed = False
 
     def exists(self) -> bool:
-        """Whether the file exists."""
         return self._disk.exists(self._path)
 
     def create(self, value: T) -> None:
@@ -93,7 +92,6 @@ class TwoSlotFile(Generic[T]):
         self._sequence += 1
 
     def close(self) -> None:
-        """Close the file."""
         if self._file is not None:
             self._file.close()
             self._file = None

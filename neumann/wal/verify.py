@@ -29,16 +29,6 @@ class SegmentSummary(NamedTuple):
     bytes: int
     sealed: bool
 
-    @property
-    def first_time_ns(self) -> int:
-        """The time of the first frame; 0 without frames."""
-        return self.headers[0].time_ns if self.headers else 0
-
-    @property
-    def last_time_ns(self) -> int:
-        """The time of the last frame; 0 without frames."""
-        return self.headers[-1].time_ns if self.headers else 0
-
 
 def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary:
     """Check the header, the chain, the times and, unless `bodies` is False, all bodies.

@@ -15,7 +15,7 @@ def test_summaries() -> None:
     bench.append("..S3.")
     sealed, opened = (verify_segment(bench.disk, info.path) for info in bench.log.segments())
     assert sealed.sealed and not opened.sealed
-    assert (sealed.first_time_ns, sealed.last_time_ns, len(sealed.headers)) == (1, 3, 3)
+    assert [header.time_ns for header in sealed.headers] == [1, 2, 3]
     assert sealed.end == opened.header.previous and opened.end == bench.log.last
     assert [info.bytes for info in bench.log.segments()] == [sealed.bytes, opened.bytes]
 
