@@ -29,6 +29,7 @@ EXPIRING = "expiring"
 WATCHED = (TABLE, EXPIRING)
 _KEY_COUNT = 6
 _EXPIRES_S_MAX = 3.0
+_INCREMENTS = 5
 _TURN_S = 4.0
 """How long a worker waits for the lock and works under it."""
 _WAIT_S = 1.0
@@ -135,6 +136,9 @@ class Worker:
                 await self._store.put(EXPIRING, key, "stays")
             case 1:
                 await self._store.batch([Extend(EXPIRING, key, revision, random.uniform(0.01, seconds))])
+            case 2:
+                for _ in range(_INCREMENTS):
+                    await self._store.increment(EXPIRING, "counter", expires_in=seconds)
 
     async def _be_cancelled(self) -> None:
         await_number, is_late = self._random.randrange(_AWAITS_MAX), self._random.random() < 0.5

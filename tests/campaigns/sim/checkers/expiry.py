@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 
-from neumann.format.command import BATCH, DELETE, EXPIRY_TABLE, PUT
+from neumann.format.command import BATCH, EXPIRY_TABLE, PUT
 from neumann.format.frame import Kind
 from tests.campaigns.sim.checkers.committed import Committed
 from tests.campaigns.sim.checkers.violation import require
@@ -31,8 +31,8 @@ def operations_of(command: bytes) -> Any:
 
 
 def is_of_the_leader(command: bytes) -> bool:
-    """Whether a leader wrote this to let a row expire. Only its batches start with the delete of a record."""
-    return any(op == DELETE and table == EXPIRY_TABLE for op, table, *_ in operations_of(command)[:1])
+    """Whether a leader wrote this to let a row expire. Only its batches start with a record or a fence."""
+    return any(table == EXPIRY_TABLE for _, table, *_ in operations_of(command)[:1])
 
 
 class Expiry:
