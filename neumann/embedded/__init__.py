@@ -11,6 +11,8 @@ closing.py       the last upload at close
 leftover.py      compares a directory from an earlier run with the repository
 attachment.py    starts and supervises the node process; env/local.py has its files
 node_process.py  the node process
+preflight.py     checks an `open` before it replaces the node process
+sockets.py       the node process's listening sockets
 control.py       its attached applications
 admin_socket.py  its HTTP API, for neumann-admin
 """

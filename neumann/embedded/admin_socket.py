@@ -9,36 +9,37 @@ import asyncio
 import contextlib
 import importlib
 import json
+import socket
+from collections.abc import AsyncIterator
 
-from neumann.env import local
+from neumann.embedded.sockets import Handler
 from neumann.errors import NeumannError
 from neumann.server.running import Running
 
 _REQUEST_BYTES, _REQUEST_S = 65536, 5.0
 
 
-async def serve_admin_socket(server: Running) -> None:
-    """Serve until cancelled."""
-    loop, node = asyncio.get_running_loop(), server.node
-    with local.listen(node.config.node.data_dir, local.HTTP) as listening:
-        while True:
-            first, _ = await loop.sock_accept(listening)
+@contextlib.asynccontextmanager
+async def admin_handler(server: Running) -> AsyncIterator[Handler]:
+    loop, node, http = asyncio.get_running_loop(), server.node, None
+
+    async def handle(connection: socket.socket) -> None:
+        nonlocal http
+        if http is None:
             try:
                 await node.host.io_thread.run(_import_server)
-                break
             except ModuleNotFoundError as error:
-                with first, contextlib.suppress(OSError, TimeoutError):  # the command has gone
-                    await asyncio.wait_for(loop.sock_recv(first, _REQUEST_BYTES), _REQUEST_S)
-                    await loop.sock_sendall(first, _refusal(error))
-        from neumann.server import admin
+                with connection:
+                    await asyncio.wait_for(loop.sock_recv(connection, _REQUEST_BYTES), _REQUEST_S)
+                    return await loop.sock_sendall(connection, _refusal(error))
+            from neumann.server import admin
 
-        http = await admin.serve(node, node.config, server.reload, is_local=True)
-        try:
-            await loop.connect_accepted_socket(http.accept, first)
-            with contextlib.closing(await loop.create_unix_server(http.accept, sock=listening)):
-                await loop.create_future()
-        finally:
-            await http.close()
+            http = await admin.serve(node, node.config, server.reload, is_local=True)
+            stack.push_async_callback(http.close)
+        await loop.connect_accepted_socket(http.accept, connection)
+
+    async with contextlib.AsyncExitStack() as stack:
+        yield handle
 
 
 def _import_server() -> None:

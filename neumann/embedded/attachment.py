@@ -6,10 +6,13 @@ no process ids, and notices a killed application as well as one that closes.
 
 Control messages are MessagePack arrays. Releases replace each other through them, so they must stay stable.
 
-    to the node process     [ATTACH, identity, rank, may_replace], [DETACH]
-    its reply               [ATTACHED, whether the identities match], or [OUTDATED]
+    to the node process     [ATTACH, identity, rank, may_replace, environment], [DETACH]
+    its reply               [ATTACHED, whether identity and environment match, whether the identity does], or
+                            [OUTDATED, its ports, whether it has applications]
     then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
                             [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
+
+Release 0.3.0 sends no environment, one field in ATTACHED, and none in OUTDATED.
 """
 
 from __future__ import annotations
@@ -28,9 +31,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from neumann.env import local
-from neumann.env.child import python_command
+from neumann.env.child import python_command, start_helper
 from neumann.env.disk import RealDisk, exists
-from neumann.env.lock import try_lock, try_lock_directory
+from neumann.env.lock import lock_shared, try_lock, try_lock_directory
+from neumann.env.owner import refusal_of_root
 from neumann.errors import NeumannError, RefusedByState, Unavailable, directory_lost
 from neumann.format import rpc
 from neumann.format.names import Paths
@@ -38,6 +42,7 @@ from neumann.format.names import Paths
 ATTACH, DETACH = "attach", "detach"
 STARTING, WAITING, READY, FAILED, STOPPED = "starting", "waiting", "ready", "failed", "stopped"
 ATTACHED, OUTDATED, DETACHED, LOG = "attached", "outdated", "detached", "log"
+SCRIPT_RANK = (-1, 0)
 CLOSE_S = 60.0
 """The longest wait for a node process to stop. Its own limits for the upload and the handover are shorter."""
 
@@ -84,17 +89,20 @@ class Claim:
     """What an application needs from the node process.
 
     If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
-    never change, so old and new workers can't replace each other's process in a loop. `module` runs the node
-    and reads `request` on standard input, followed by whether the store is being opened and not restarted.
-    Without a module the application only attaches. `uploads`: the node has to stop in order, because it
-    uploads its last writes then. Forked children share the claim of their parent's `open`, and so know its
-    `directory`."""
+    never change, so old and new workers can't replace each other's process in a loop. Another `environment`
+    (interpreter and credentials) takes effect only when the applications with the running one have left.
+
+    The `main` of `module` runs the node. It reads `request` on standard input, followed by whether no
+    application has the store open. Its `check` tests a request beside a running node. Without a module the
+    application only attaches. `uploads`: the node has to stop in order, because it uploads its last writes
+    then. Forked children share the claim of their parent's `open`, and so know its `directory`."""
 
     identity: str
     rank: tuple[int, int]
     module: str = ""
     request: tuple[object, ...] = ()
     uploads: bool = False
+    environment: str = ""
     directory: _Directory = field(default_factory=_Directory)
 
 
@@ -115,6 +123,9 @@ class Attachment:
         self._claim = claim
         self._has_run = not is_first
         self._is_own = self._is_upload_due = False
+        self._root_refusal = refusal_of_root(data_dir)  # root only attaches to another user's node process
+        self._outdated: list[Any] | None = None  # the fields of the last reply, if it was OUTDATED
+        self._presence: io.FileIO | None = None
         self._control: socket.socket | None = None
         self._sending = threading.Lock()
         self._leaving = threading.Event()
@@ -181,6 +192,7 @@ class Attachment:
                     f"the node process of {self._data_dir} died, and may not have uploaded the last writes",
                     remedy="keep the directory, and open and close the store again",
                 )
+            self._hold(None)
             _attachments.discard(self)
 
     def _attach_once(self) -> bool:
@@ -193,11 +205,13 @@ class Attachment:
                 if kind == LOG:
                     logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
                 elif kind in (WAITING, READY):
+                    if self.state == STARTING and self._root_refusal is None:
+                        self._hold(_open_private(lambda: self._open_file(local.ATTACHED_LOCK)))
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
                     directory.stat = directory.stat or os.stat(self._data_dir)
                     directory.has_log = kind == READY or (directory.has_log and self._has_log())
                     self.state, self.failure, self._has_run = kind, None, True
-                    self._is_upload_due = self._claim.uploads
+                    self._is_upload_due = self._claim.uploads and self._root_refusal is None
                 elif kind == FAILED:
                     error = rpc.error_from_wire(fields[0])
                     if "lost_directory" in error.detail:
@@ -216,6 +230,14 @@ class Attachment:
         finally:
             self._disconnect()
 
+    def _hold(self, presence: io.FileIO | None) -> None:
+        """The lock shows that this application has the store open, even while no node process runs."""
+        previous, self._presence = self._presence, presence
+        if presence is not None:
+            lock_shared(presence.fileno())
+        if previous is not None:
+            _close_private(previous)
+
     def _has_log(self) -> bool:
         """A waiting member may have set its state aside to rejoin."""
         return exists(Paths(self._data_dir).wal)
@@ -223,6 +245,8 @@ class Attachment:
     def _greet(self, *, may_replace: bool) -> Iterator[Any] | None:
         """The messages of the running node process. None if there is none, or it must be replaced."""
         self._disconnect()
+        claim, refusal, self._outdated = self._claim, self._root_refusal, None
+        rank, environment = (claim.rank, claim.environment) if refusal is None else (SCRIPT_RANK, "")
         try:
             control = _open_private(lambda: local.connect(self._data_dir, local.CONTROL))
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError, BlockingIOError):
@@ -230,12 +254,16 @@ class Attachment:
         control.setblocking(True)
         with self._sending:
             self._control = control
-            self._send([ATTACH, self._claim.identity, self._claim.rank, may_replace])
+            self._send([ATTACH, claim.identity, rank, may_replace, environment])
             if self._leaving.is_set():
                 self._send([DETACH])
         messages = self._receive(control)
-        kind, *fields = next(messages, (OUTDATED,))
+        kind, *fields = next(messages, (STOPPED,))
         self._is_own = kind == ATTACHED and fields[0]
+        if kind == OUTDATED:
+            self._outdated = fields or [None, True]
+        elif kind == ATTACHED and refusal is not None and claim.rank[0] > 0 and not fields[-1]:
+            raise refusal  # its settings would have no effect
         return messages if kind == ATTACHED else None
 
     def _receive(self, control: socket.socket) -> Iterator[Any]:
@@ -254,7 +282,7 @@ class Attachment:
 
     def _start_or_replace(self) -> Iterator[Any] | None:
         """Like `_greet`, but start a node process if needed. None if that process died immediately."""
-        if not self._claim.module:
+        if not self._claim.module or self._root_refusal is not None:
             return self._wait_for_process()
         if not self._has_run:
             RealDisk().make_dirs(self._data_dir)
@@ -263,21 +291,40 @@ class Attachment:
         start_lock = _open_private(lambda: self._open_file(local.START_LOCK))
         try:
             is_starter = has_spawned = False
+            may_replace = is_in_use = self._has_run
             while not self._leaving.is_set():
                 self._claim.directory.check(self._data_dir)
                 is_starter = is_starter or try_lock(start_lock.fileno())
-                if (messages := self._greet(may_replace=is_starter)) or has_spawned:
+                if (messages := self._greet(may_replace=is_starter and may_replace)) or has_spawned:
                     return messages
-                has_spawned = is_starter and self._spawn()
+                if is_starter and self._outdated and not may_replace:
+                    ports, is_in_use = self._outdated[:2]
+                    self._check(ports)
+                    may_replace = True
+                    continue
+                has_spawned = is_starter and self._spawn(is_in_use)
                 if not has_spawned:
                     self._leaving.wait(_POLL_S)
             return None
         finally:
             _close_private(start_lock)
 
+    def _check(self, ports: list[int] | None) -> None:
+        """Raise the error with which a node process would refuse this claim."""
+        with _no_fork:
+            process, channel = start_helper(f"from {self._claim.module} import check; check()")
+        with process, channel:
+            channel.sendall(rpc.pack((ports, *self._claim.request)))
+            channel.shutdown(socket.SHUT_WR)
+            reply = next(self._receive(channel), None)
+        if reply is None:
+            raise NeumannError("a node process can't run in this environment", remedy="see standard error")
+        if reply:
+            raise rpc.error_from_wire(reply[0])
+
     def _wait_for_process(self) -> Iterator[Any] | None:
         if not self._has_run:
-            raise Unavailable(
+            raise self._root_refusal or Unavailable(
                 f"the node process of {self._data_dir} is stopping", remedy="open the store again"
             )
         while not self._leaving.wait(5 * _POLL_S):
@@ -286,7 +333,7 @@ class Attachment:
                 return messages
         return None
 
-    def _spawn(self) -> bool:
+    def _spawn(self, is_in_use: bool) -> bool:
         """Start a node process, which inherits the locks and the listening socket. False while one exists.
 
         The directory is locked too, because the lock files may have been deleted."""
@@ -295,6 +342,8 @@ class Attachment:
             stack.callback(os.close, directory)
             if not (try_lock(lock.fileno()) and try_lock_directory(directory)):
                 return False
+            with self._open_file(local.ATTACHED_LOCK) as presence:
+                is_unused = not is_in_use and try_lock(presence.fileno())
             with (
                 local.listen(self._data_dir, local.CONTROL) as control,
                 self._open_file(local.STDERR) as stderr,
@@ -310,7 +359,7 @@ class Attachment:
                     pass_fds=(control.fileno(), lock.fileno(), directory),
                     start_new_session=True,  # signals to the application's process group must not reach it
                 ) as process:
-                    process.communicate(rpc.pack((*self._claim.request, not self._has_run)))
+                    process.communicate(rpc.pack((*self._claim.request, is_unused)))
         return True
 
     def _open_file(self, name: str) -> io.FileIO:

@@ -20,7 +20,7 @@ from neumann.protection import Protection
 log = logging.getLogger(__name__)
 
 
-def require_last_upload(node: Node) -> Callable[[], None]:
+def require_last_upload(node: Node, *, retries: bool) -> Callable[[], None]:
     """Call this just before the node stops, and the result afterwards: it raises if writes are missing."""
     replica, protection, location = node.replica, node.host.protector, node.config.backup.protect
     if not location or node.config.node.others or replica is None or len(replica.raft.voters) > 1:
@@ -30,7 +30,8 @@ def require_last_upload(node: Node) -> Callable[[], None]:
     subject, known_index = f"{location} {replica.identity.timeline} ".encode(), 0
     with contextlib.suppress(OSError, Corrupt, ValueError):  # without the note, nothing counts as uploaded
         known_index = int(read_file(disk, path).removeprefix(subject))
-    protection.retry_last_upload(known_index)
+    if retries:
+        protection.retry_last_upload(known_index)
 
     def check() -> None:
         if cause := protection.missing_writes(replica):

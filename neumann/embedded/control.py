@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+from collections.abc import Callable
 from typing import Any, cast
 
 from neumann.embedded.attachment import ATTACH, ATTACHED, DETACH, DETACHED, LOG, OUTDATED, STARTING
@@ -20,17 +21,29 @@ _BACKLOG_BYTES_MAX = 1 << 20
 
 class Applications(logging.Handler):
     """Sets `stop` when no application needs this process any more. As a log handler, it passes the node's
-    records to the application that has been attached the longest."""
+    records to the application that has been attached the longest.
 
-    def __init__(self, identity: str, rank: tuple[int, int]) -> None:
+    The node sets `ports`, which it listens on; `reload`, which reads its certificates again; and
+    `on_abandoned`, for when the last application that needs it has ended without detaching."""
+
+    def __init__(self, identity: str, rank: tuple[int, int], environment: str | None) -> None:
         super().__init__()
+        self.ports: list[int] = []
+        self.reload: Callable[[], asyncio.Task[None]] | None = None
+        self.on_abandoned: Callable[[], None] = lambda: None
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
-        self._identity, self._rank = identity, rank
+        self._identity, self._rank, self._environment = identity, rank, environment
         self._loop = asyncio.get_running_loop()
         self._attached: list[_Connection] = []
         self._state: list[Any] = [STARTING]
         self._linger = self._loop.call_later(LINGER_S, self.stop.set)
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether a remaining application will start the same node in another environment."""
+        others = (one for one in self._attached if not one.is_leaving and not self._is_own(one))
+        return any(one.identity == self._identity and one.rank[0] >= 0 for one in others)
 
     def accept(self) -> asyncio.Protocol:
         return _Connection(self)
@@ -62,24 +75,35 @@ class Applications(logging.Handler):
             sys.stderr.write(f"{logging.getLevelName(level)} {name}: {text}\n")
 
     def _attach(
-        self, connection: _Connection, identity: str, rank: tuple[int, int], may_replace: bool
+        self,
+        connection: _Connection,
+        identity: str,
+        rank: tuple[int, int],
+        may_replace: bool,
+        environment: str | None = None,
     ) -> None:
         if self.stop.is_set() or (identity != self._identity and rank > self._rank):
+            connection.send([OUTDATED, self.ports, bool(self._attached) and not self.stop.is_set()])
             if may_replace:
                 self.stop.set()
-            connection.send([OUTDATED])
             return
         if identity == self._identity:
             self._rank = max(self._rank, rank)
-        connection.identity, connection.rank = identity, rank
+        connection.identity, connection.rank, connection.environment = identity, rank, environment
         self._attached.append(connection)
         if self._is_wanted_by(self._attached):
             self._linger.cancel()
-        connection.send([ATTACHED, identity == self._identity])
-        connection.send(self._state)
+        elif self._linger.cancelled():  # only scripts kept it running
+            self._linger = self._loop.call_later(LINGER_S, self.stop.set)
+        connection.send([ATTACHED, self._is_own(connection), identity == self._identity])
+        if self.reload is not None and identity == self._identity:  # `open` returns after it
+            self.reload().add_done_callback(lambda _: connection.send(self._state))
+        else:
+            connection.send(self._state)
         self.first_attached.set()
 
     def _detach(self, connection: _Connection) -> None:
+        connection.is_leaving = True
         if not self._is_wanted_by([one for one in self._attached if one is not connection]):
             self.stop.set()  # it stays attached, and sees the connection end when this process does
         elif connection in self._attached:
@@ -92,10 +116,16 @@ class Applications(logging.Handler):
             if not self._is_wanted_by(self._attached):
                 self._linger.cancel()
                 self._linger = self._loop.call_later(LINGER_S, self.stop.set)
+                if not self.stop.is_set():
+                    self.on_abandoned()
+
+    def _is_own(self, connection: _Connection) -> bool:
+        return (connection.identity, connection.environment) == (self._identity, self._environment)
 
     def _is_wanted_by(self, attached: list[_Connection]) -> bool:
-        """When the applications with this process's settings have left, the others get their own back."""
-        if any(one.identity == self._identity for one in attached):
+        """When the applications with this process's settings and environment have left, the others get their
+        own."""
+        if any(map(self._is_own, attached)):
             return True
         return bool(attached) and all(one.rank[0] < self._rank[0] for one in attached)
 
@@ -104,6 +134,8 @@ class _Connection(asyncio.Protocol):
     def __init__(self, applications: Applications) -> None:
         self.identity = ""
         self.rank = (0, 0)
+        self.environment: str | None = None
+        self.is_leaving = False
         self._applications = applications
         self._unpacker = rpc.new_unpacker()
         self._transport: asyncio.Transport
@@ -123,7 +155,7 @@ class _Connection(asyncio.Protocol):
         self._unpacker.feed(data)
         for kind, *fields in self._unpacker:
             if kind == ATTACH:
-                self._applications._attach(self, *fields[:3])
+                self._applications._attach(self, *fields[:4])
             elif kind == DETACH:
                 self._applications._detach(self)
 

@@ -34,6 +34,9 @@ from neumann.wal.segment_file import configurations_of
 
 log = logging.getLogger(__name__)
 
+COMPARE_S = 15.0
+"""How long a repository that does not respond delays the start of an existing directory."""
+
 
 class Leftover(Enum):
     """What a directory is, compared with the repository."""

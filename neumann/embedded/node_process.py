@@ -14,14 +14,16 @@ from typing import Any, NoReturn
 import msgpack
 import uvloop
 
-from neumann.config import Config
+from neumann.config import Config, SecurityConfig, split_address
 from neumann.embedded import leftover
-from neumann.embedded.admin_socket import serve_admin_socket
+from neumann.embedded.admin_socket import admin_handler
 from neumann.embedded.attachment import FAILED, READY, STARTING, STOPPED, WAITING
 from neumann.embedded.closing import require_last_upload
 from neumann.embedded.control import LINGER_S, Applications
 from neumann.embedded.in_process import explain_lock
 from neumann.embedded.options import config_of
+from neumann.embedded.preflight import check as check  # noqa: PLC0414 - see attachment.Claim
+from neumann.embedded.sockets import Sockets
 from neumann.env import daemon, local
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import (
@@ -43,8 +45,6 @@ log = logging.getLogger(__name__)
 
 _HEARTBEAT_S = 1.0
 _FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
-_COMPARE_S = 15.0
-"""How long a repository that does not respond delays the start of an existing directory."""
 
 
 def main(control_fd: int, lock_fd: int) -> None:
@@ -55,14 +55,15 @@ def main(control_fd: int, lock_fd: int) -> None:
 
 async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     identity, rank, data_dir, node_id, settings, restore_if_missing, *rest = request
-    is_opening = rest == [True]  # release 0.3.0 does not send it
-    applications = Applications(identity, tuple(rank))
+    environment, may_compare = rest or (None, False)  # release 0.3.0 does not send them
+    applications, sockets = Applications(identity, tuple(rank), environment), Sockets(data_dir)
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
     daemon.on_stop_signals(applications.stop.set)
     daemon.on_reload_signal(lambda: None)
     loop = asyncio.get_running_loop()
     listening = daemon.take_over(control_fd, lock_fd)
-    _control = await loop.create_unix_server(applications.accept, sock=listening)  # closes if it is collected
+    sockets.serve(local.CONTROL, partial(loop.connect_accepted_socket, applications.accept), listening)
+    keeper = loop.create_task(sockets.keep(applications.stop))
     exit_if_replaced = daemon.replacement_guard(data_dir)
     guard = loop.create_task(_when_set(applications.stop, exit_if_replaced))  # waits first, so runs first
     heartbeat = loop.create_task(_send_heartbeats(applications))
@@ -72,13 +73,16 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         if not applications.first_attached.is_set():
             log.error("no application attached within %g s", LINGER_S)
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
-        if restore_if_missing and is_opening:  # a restart must not replace it under a running application
+        applications.ports = [
+            split_address(a)[1] for a in (config.node.listen, config.node.admin_listen) if a
+        ]
+        if restore_if_missing and may_compare:
             await _unless_stopped(applications, _replace_leftover(config))
-        if not await _run(config, applications, heartbeat):
+        if not await _run(config, applications, sockets, heartbeat):
             if not restore_if_missing:
                 raise _empty_beside_backups(config)
             await _unless_stopped(applications, RealIoThread("restore").run(partial(_restore, config)))
-            if not await _run(config, applications, heartbeat):
+            if not await _run(config, applications, sockets, heartbeat):
                 raise _empty_beside_backups(config)
         applications.announce(STOPPED)
     except Exception as error:
@@ -86,6 +90,7 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         applications.announce(FAILED, error_to_wire(_as_ours(error)))
     heartbeat.cancel()
     guard.cancel()
+    keeper.cancel()
     exit_if_replaced()
     for name in local.SOCKETS:
         local.remove(data_dir, name)
@@ -125,7 +130,9 @@ class _Settings:
         """The application's logging configuration applies."""
 
 
-async def _run(config: Config, applications: Applications, heartbeat: asyncio.Task[None]) -> bool:
+async def _run(
+    config: Config, applications: Applications, sockets: Sockets, heartbeat: asyncio.Task[None]
+) -> bool:
     """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
     if applications.stop.is_set():
         return True
@@ -140,33 +147,38 @@ async def _run(config: Config, applications: Applications, heartbeat: asyncio.Ta
         daemon.on_reload_signal(server.reload.on_sighup)
         daemon.tune_collector()
         heartbeat.cancel()
-        await _serve(server, applications)
-        check_last_upload = require_last_upload(node)
+        await _serve(server, applications, sockets)
+        # Retries would block the remaining applications, whose credentials may work.
+        check_last_upload = require_last_upload(node, retries=not applications.has_successor)
     check_last_upload()
     return True
 
 
-async def _serve(server: Running, applications: Applications) -> None:
-    loop = asyncio.get_running_loop()
-    listening = local.listen(server.node.config.node.data_dir, local.RPC)
-    rpc_server = await loop.create_unix_server(server.rpc.accept_local, sock=listening, backlog=1024)
-    server.node.host.spawn(_report_readiness(server.node, applications))
-    server.node.host.spawn(serve_admin_socket(server))
-    server.node.host.spawn(_stop_without_sockets(server.node, applications))
-    with contextlib.closing(rpc_server):
-        await server.until(applications.stop)
+async def _serve(server: Running, applications: Applications, sockets: Sockets) -> None:
+    node, connect = server.node, asyncio.get_running_loop().connect_accepted_socket
+    applications.on_abandoned = partial(_upload_now, node)
+    if node.config.security != SecurityConfig():
+        applications.reload = server.reload.begin
+    async with admin_handler(server) as serve_http:
+        with (
+            sockets.serving(local.RPC, partial(connect, server.rpc.accept_local)),
+            sockets.serving(local.HTTP, serve_http),
+        ):
+            node.host.spawn(_report_readiness(node, applications))
+            await server.until(applications.stop)
+            if (replica := node.replica) and replica.protector:  # HTTP requests in progress delay the stop
+                replica.protector.hurry(replica.raft.last.index)
 
 
-async def _stop_without_sockets(node: Node, applications: Applications) -> None:
-    """No application could connect any more. Those that are attached start a new node process."""
-    run = local.run_directory(node.paths.root)
-    while not applications.stop.is_set():
-        await asyncio.sleep(_READY_POLL_S)
-        with contextlib.suppress(OSError):  # a failed lookup is not a deletion
-            names = await node.host.io_thread.run(partial(node.env.disk.list, run))
-            if missing := set(local.SOCKETS) - set(names):
-                log.warning("the node process stops: %s/%s was deleted", run, min(missing))
-                applications.stop.set()
+def _upload_now(node: Node) -> None:
+    """The last application ended without `close`, and its container may end before this process stops."""
+    if (replica := node.replica) is None or replica.has_ended or not replica.leads:
+        return
+    if node.config.wal.archive_command and replica.state.pause is None:
+        replica.duties.propose_marker(seal=True)
+        replica.pump()
+    elif replica.protector is not None:
+        replica.protector.hurry(replica.raft.last.index)
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:
@@ -211,7 +223,7 @@ async def _promote_last_learner(node: Node) -> None:
 async def _replace_leftover(config: Config) -> None:
     root, thread = config.node.data_dir, RealIoThread("leftover")
     try:
-        async with asyncio.timeout(_COMPARE_S):
+        async with asyncio.timeout(leftover.COMPARE_S):
             state = await thread.run(partial(leftover.compare, config))
     except TimeoutError:
         log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)

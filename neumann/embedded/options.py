@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from neumann.backends import location
 from neumann.client import arguments
 from neumann.config import BackupConfig, Config, SecurityConfig, from_names
-from neumann.env.owner import absolute_path, path_text
+from neumann.env.owner import absolute_path, path_text, refusal_of_root
 from neumann.errors import BadInput, ConfigError, NeumannError
 
 NODE_ID = "embedded"
@@ -55,6 +55,10 @@ def options_of(
         raise _refusal(reasons[0], "needs a node process", "remove shared=False")
     _check_effects(config, restore_if_missing)
     _check_extras(config)
+    if not (shared or reasons) and (refusal := refusal_of_root(data_dir)):
+        if shared is False or given:
+            raise refusal
+        shared = True  # root may attach to the owner's node process
     return Options(
         config,
         given,

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+import os
+import sys
 from collections.abc import Generator
 from typing import Any, Self
 
@@ -11,17 +14,21 @@ from neumann import __version__
 from neumann.client import Client, arguments
 from neumann.client.contact import Contact
 from neumann.client.rows import WAIT_S
-from neumann.embedded.attachment import CLOSE_S, READY, STARTING, Attachment, Claim
+from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
 from neumann.embedded.options import NODE_ID, Options
 from neumann.env import local
 from neumann.env.clock import RealClock
-from neumann.errors import NeumannError, Unavailable
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
+from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format.command import Command
 
 _PROCESS = "neumann.embedded.node_process"
 _POLL_S = 0.005
 _SILENT_S = CLOSE_S + 10.0
 """A start may have to wait for the previous node process to stop."""
+_VARIABLES = ("AWS_", "NEUMANN_SSH", "SSH_AUTH_SOCK", "HOME")
+_CREDENTIAL_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 
 
 class SharedStore(Client):
@@ -158,10 +165,32 @@ class SharedStore(Client):
 def _claim(options: Options) -> Claim:
     """A caller with settings outranks one without, such as a script. Otherwise the later `open` wins."""
     if not options.is_shared:
-        return Claim("", (-1, 0))
+        return Claim("", SCRIPT_RANK)
     own = options.config.node
     described = repr((__version__, own.id, sorted(options.settings.items())))
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
-    request = (identity, rank, own.data_dir, own.id, options.settings, options.restore_if_missing)
-    return Claim(identity, rank, _PROCESS, request, uploads=bool(options.config.backup.protect))
+    environment, uploads = _environment(options), bool(options.config.backup.protect)
+    request = (
+        identity,
+        rank,
+        own.data_dir,
+        own.id,
+        options.settings,
+        options.restore_if_missing,
+        environment,
+    )
+    return Claim(identity, rank, _PROCESS, request, uploads, environment)
+
+
+def _environment(options: Options) -> str:
+    """A digest of the interpreter and the credentials that a node process would get from this process."""
+    code = [os.path.realpath(path) for path in (sys.prefix, sys.executable or "/", __file__)]
+    variables = sorted(item for item in os.environ.items() if item[0].startswith(_VARIABLES))
+    digest = hashlib.sha256(ascii((code, variables if options.settings else ())).encode())
+    if options.config.backup.protect:
+        files = [os.path.expanduser(os.environ.get(*item)) for item in _CREDENTIAL_FILES.items()]
+        for path in (*files, options.config.backup.encryption_key_file):
+            with contextlib.suppress(OSError, Corrupt):  # the node reports a file that it needs
+                digest.update(read_file(RealDisk(), path))
+    return digest.hexdigest()

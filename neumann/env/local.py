@@ -6,6 +6,7 @@
   control           socket: applications attach and detach (embedded/attachment.py)
   node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
+  attached.lock     shared by the applications that have the store open
   stderr            the node process's standard error
 """
 
@@ -19,7 +20,7 @@ from collections.abc import Iterator
 from neumann.errors import ConfigError
 
 SOCKETS = RPC, HTTP, CONTROL = "rpc", "http", "control"
-NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
+NODE_LOCK, START_LOCK, ATTACHED_LOCK, STDERR = "node.lock", "start.lock", "attached.lock", "stderr"
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
 _PATH_BYTES_MAX = 103  # 107 on Linux

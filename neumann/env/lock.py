@@ -85,6 +85,11 @@ def try_lock(fd: int) -> bool:
     return True
 
 
+def lock_shared(fd: int) -> None:
+    """Make `try_lock` fail until this file is closed."""
+    fcntl.flock(fd, fcntl.LOCK_SH)
+
+
 def try_lock_directory(fd: int) -> bool:
     """The same for a directory. True where directories can't be locked, so lock a file in it too."""
     try:

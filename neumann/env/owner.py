@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shlex
 
+from neumann.env import local
 from neumann.env.disk import link_out_of, raise_unless_gone
 from neumann.errors import BadInput, RefusedByState
 from neumann.format import names
@@ -47,6 +50,31 @@ def give_to_owner(root: str) -> None:
             files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]
         for name in [".", *files]:
             os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def refusal_of_root(root: str) -> RefusedByState | None:
+    """The error if this process is root and the store is another user's, whom its files would lock out.
+
+    A store that root has created stays root's in any directory, such as a container's bind mount."""
+    if os.geteuid() != 0:
+        return None
+    owners = _owners(names.Paths(root).identity, local.run_directory(root)) or _owners(root)
+    if not (uid := max(owners, default=0)):
+        return None
+    return RefusedByState(
+        f"{root} belongs to user {uid}, who could not use the files that root would create in it",
+        remedy=f"run the program as that user (sudo -u '#{uid}'), or open the store after it has changed its "
+        f"user (gunicorn: without --preload); if only root uses it: chown -R root {shlex.quote(root)}",
+        detail={"data_dir": root, "owner": uid},
+    )
+
+
+def _owners(*paths: str) -> list[int]:
+    owners = []
+    for path in paths:
+        with contextlib.suppress(OSError):  # the start reports a path that can't be used
+            owners.append(os.stat(path).st_uid)
+    return owners
 
 
 def make_public(path: str) -> None:

@@ -102,7 +102,10 @@ class Reload:
 
     def on_sighup(self) -> None:
         """SIGHUP: the same as `run`, but an error goes to the log."""
-        self._begin(self._run_and_log())
+        self.begin()
+
+    def begin(self) -> asyncio.Task[None]:
+        return self._begin(self._run_and_log())
 
     async def _run_and_log(self) -> None:
         try:

@@ -1,0 +1,89 @@
+"""Finds out whether an `open` would be refused, before it stops the running node process.
+
+This runs in a child of the application, and only reads: the directory belongs to the running node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import sys
+from functools import partial
+from typing import Any
+
+import msgpack
+
+from neumann.config import Config, split_address
+from neumann.embedded import leftover
+from neumann.embedded.options import config_of
+from neumann.env import daemon
+from neumann.env.disk import RealDisk
+from neumann.env.io_thread import RealIoThread
+from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, RefusedByState
+from neumann.format import rpc
+from neumann.format.names import Paths
+from neumann.node.startup import look
+from neumann.restore.adopt import read_identity
+from neumann.server import access
+from neumann.server.listener import check_bindable
+
+
+def check() -> None:
+    """Reply to the request on the socket in `sys.argv` with a list that holds the refusal, if any."""
+    logging.disable()  # the node process will log the same
+    channel = socket.socket(fileno=int(sys.argv[1]))
+    with channel.makefile("rb") as file:
+        ports, _, _, data_dir, node_id, settings, restore_if_missing, *_ = msgpack.unpackb(file.read())
+    reply: list[Any] = []
+    try:
+        config = config_of(data_dir, node_id, settings)
+        _check_addresses(config, ports)
+        access.load(RealDisk(), config)
+        with contextlib.suppress(FileNotFoundError, Corrupt):  # the node is changing them: the start decides
+            _check_member(config)
+        if restore_if_missing:
+            asyncio.run(_check_repository(config))
+    except NeumannError as error:
+        reply.append(rpc.error_to_wire(error))
+    channel.sendall(rpc.pack(reply))
+    daemon.exit_now()
+
+
+def _check_addresses(config: Config, ports: list[int] | None) -> None:
+    """The running node will release its `ports`. Release 0.3.0 does not name them."""
+    for key in ("listen", "admin_listen"):
+        if address := getattr(config.node, key):
+            try:
+                check_bindable(f"node.{key}", address)
+            except InUse:
+                if ports is not None and split_address(address)[1] not in ports:
+                    raise
+
+
+def _check_member(config: Config) -> None:
+    disk, own, paths = RealDisk(), config.node, Paths(config.node.data_dir)
+    if (node_id := read_identity(disk, paths).node_id) != own.id:
+        raise RefusedByState(
+            f"{paths.root} belongs to node {node_id!r}, and this node is {own.id!r}",
+            remedy=f"pass node_id={node_id!r}, or open another directory",
+        )
+    state = look(disk, paths, own.id, own.advertise)
+    if state.other_voters and not own.others:
+        raise ConfigError(
+            f"{paths.root} belongs to a cluster with {', '.join(state.other_voters)}",
+            remedy="open it with its node_id, listen and peers, or use neumann.connect",
+            detail={"key": "[node] peers"},
+        )
+    if state.moved:
+        raise RefusedByState(
+            f"the running member in {paths.root} would move {state.moved}",
+            remedy="correct listen and advertise; to move the member, stop its applications first",
+        )
+
+
+async def _check_repository(config: Config) -> None:
+    with contextlib.suppress(TimeoutError):  # an outage does not prevent a start
+        async with asyncio.timeout(leftover.COMPARE_S):
+            await RealIoThread("leftover").run(partial(leftover.compare, config))

@@ -1,0 +1,252 @@
+"""A shared store through graceful reloads, refused opens, killed workers and scripts that run as root."""
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import ssl
+import tempfile
+import venv
+from pathlib import Path
+
+import pytest
+import trustme
+
+import neumann
+import neumann.sync
+from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, WrongHistory
+from tests.support.apps import App, cluster_settings, is_running, node_pid, until
+from tests.support.cluster import BIN, must
+from tests.support.ports import free_ports
+
+NOBODY = 65534
+
+
+def variable(name, value):
+    return f"import os; os.environ[{name!r}] = {str(value)!r}"
+
+
+def node_has(data, text, file="environ"):
+    with contextlib.suppress(OSError):
+        return str(text).encode() in Path(f"/proc/{node_pid(data)}/{file}").read_bytes()
+    return False
+
+
+def test_new_credentials_take_effect_when_the_old_workers_have_left(tmp_path):
+    data = tmp_path / "data"
+
+    def worker(key):
+        return App(data, before=variable("AWS_ACCESS_KEY_ID", key), protect=tmp_path / "repo").opened()
+
+    with worker("OLD") as old:
+        first = node_pid(data)
+        with worker("CRON") as job:
+            job("db.close()")
+        with worker("NEW") as new:
+            new("db.put('t', 'before', 1)")
+            assert node_pid(data) == first
+            old("db.close()")
+            assert new("db.get('t', 'before').value") == 1
+            assert node_has(data, "AWS_ACCESS_KEY_ID=NEW")
+            new("db.close()")
+
+
+def test_a_rotated_credentials_file_takes_effect_after_the_old_worker_is_killed(tmp_path, monkeypatch):
+    data, credentials = tmp_path / "data", tmp_path / "credentials"
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(credentials))
+    credentials.write_text("old")
+    with App(data, protect=tmp_path / "repo").opened() as old:
+        first = node_pid(data)
+        credentials.write_text("new")
+        with neumann.sync.open(data, protect=tmp_path / "repo") as new:
+            old.process.kill()
+            until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+            new.put("t", "k", 1)
+
+
+def test_the_old_release_can_be_deleted_although_a_script_kept_its_node_running(tmp_path):
+    data, release = tmp_path / "data", tmp_path / "release"
+    venv.create(release, symlinks=True)
+    before = f"import sys; sys.prefix, sys.executable = {str(release)!r}, {str(release / 'bin/python')!r}"
+    with App(data, before=before, shared=True).opened() as old, neumann.sync.open(data):
+        old("db.close()")
+        assert node_has(data, release, "cmdline")
+        first = node_pid(data)
+        with neumann.sync.open(data, shared=True) as new:
+            until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+            shutil.rmtree(release)
+            new.put("t", "k", 1)
+            assert new.snapshot()["index"] > 0
+
+
+def test_every_open_reads_the_certificates_again(tmp_path):
+    authority, (port,) = trustme.CA(), free_ports(1)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    files = {f"tls_{name}_file": tmp_path / f"{name}.pem" for name in ("ca", "cert", "key")}
+    settings = {"listen": f"127.0.0.1:{port}", "tls": "accept", **files}
+
+    def issue():
+        issued = authority.issue_cert("127.0.0.1", "embedded", common_name="embedded")
+        issued.cert_chain_pems[0].write_to_path(files["tls_cert_file"])
+        issued.private_key_pem.write_to_path(files["tls_key_file"])
+        files["tls_key_file"].chmod(0o600)
+        return files["tls_cert_file"].read_text()
+
+    issue()
+    with neumann.sync.open(tmp_path / "data", **settings):
+        first, renewed = node_pid(tmp_path / "data"), issue()
+        with neumann.sync.open(tmp_path / "data", **settings):
+            assert ssl.get_server_certificate(("127.0.0.1", port)) == renewed
+            assert node_pid(tmp_path / "data") == first
+
+
+def test_a_refused_open_leaves_the_node_running(tmp_path):
+    data, listen = tmp_path / "data", f"127.0.0.1:{free_ports(1)[0]}"
+    with neumann.sync.open(tmp_path / "other", protect=tmp_path / "repo") as other:
+        other.put("t", "k", 0)
+    with neumann.sync.open(data, listen=listen) as db, socket.create_server(("127.0.0.1", 0)) as taken:
+        db.put("t", "k", 1)
+        first = node_pid(data)
+        for error, settings in (
+            (RefusedByState, {"listen": listen, "node_id": "typo"}),
+            (InUse, {"listen": f"127.0.0.1:{taken.getsockname()[1]}"}),
+            (ConfigError, {"listen": listen, "token_file": tmp_path / "missing"}),
+            (WrongHistory, {"protect": tmp_path / "repo", "restore_if_missing": True}),
+        ):
+            with pytest.raises(error):
+                neumann.sync.open(data, **settings)
+            assert db.get("t", "k").value == 1 and node_pid(data) == first
+        with neumann.sync.open(data, listen=listen, retain_entries=50_000):  # the node's own port is free
+            assert node_pid(data) != first
+
+
+@pytest.mark.slow
+def test_a_refused_open_leaves_a_member_running(tmp_path):
+    settings = cluster_settings("a", "b")
+    with App(tmp_path / "a", **settings["a"]) as a, App(tmp_path / "b", **settings["b"]) as b:
+        a.opened(), b.opened()("db.put('t', 'k', 1)")
+        first, elsewhere = node_pid(tmp_path / "a"), f"127.0.0.1:{free_ports(1)[0]}"
+        with pytest.raises(ConfigError):
+            neumann.sync.open(tmp_path / "a", node_id="a", listen=settings["a"]["listen"])
+        peers = settings["a"]["peers"] | {"a": elsewhere}
+        with pytest.raises(RefusedByState):
+            neumann.sync.open(tmp_path / "a", node_id="a", listen=elsewhere, peers=peers)
+        assert a("db.get('t', 'k').value") == 1 and node_pid(tmp_path / "a") == first
+
+
+@pytest.mark.parametrize("ending", ["application killed", "node terminated", "archive_command"])
+def test_the_node_uploads_at_once(tmp_path, ending):
+    data, repository, site = tmp_path / "data", tmp_path / "repo", tmp_path / "site"
+    site.mkdir(), repository.mkdir()
+    linger = "import neumann.embedded.control as control; control.LINGER_S = 3600"  # no upload by a stop
+    (site / "sitecustomize.py").write_text(linger)
+    settings = {"protect": repository, "upload_interval": "1h", "backup_every": 0}
+    if ending == "archive_command":
+        settings = {"shared": True, "archive_command": f"cp %p {repository}/%f"}
+
+    def is_uploaded():
+        with contextlib.suppress(FileNotFoundError):
+            return any(b"the last" in path.read_bytes() for path in repository.rglob("*") if path.is_file())
+        return False
+
+    with App(data, before=variable("PYTHONPATH", site), **settings).opened() as app:
+        pid = node_pid(data)
+        try:
+            app("db.put('t', 'first', 1), db.wait_protected(), db.put('t', 'the last', 1)")
+            if ending == "node terminated":
+                app.process.send_signal(signal.SIGSTOP)  # it must not restart the node
+                os.kill(pid, signal.SIGTERM)
+            else:
+                app.process.terminate()
+            until(is_uploaded, "the last write is uploaded")
+        finally:
+            app.process.kill()
+            if is_running(data):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+
+
+def test_deleted_sockets_are_created_again_by_the_same_node(tmp_path):
+    data = tmp_path / ("long" * 40)
+    with neumann.sync.open(data, shared=True) as db:
+        first, sockets = node_pid(data), [data / ".run" / name for name in ("rpc", "http", "control")]
+        for number in range(2):  # before and after the HTTP server is loaded
+            for path in sockets:
+                path.unlink()
+            until(lambda: all(path.exists() for path in sockets), "the sockets are back")
+            with neumann.sync.open(data, shared=True) as second:
+                second.put("t", "k", number)
+            must([BIN / "neumann-admin", "--data-dir", data, "cluster-status"])
+            assert db.get("t", "k").value == number and node_pid(data) == first
+        shutil.rmtree(data / ".run")
+        until(lambda: node_pid(data) not in (0, first), "the node is restarted")
+        assert db.get("t", "k").value == 1
+
+
+@pytest.mark.parametrize("node", ["running", "killed"])
+def test_a_store_that_another_application_has_open_is_not_replaced(tmp_path, node):
+    data, repository = tmp_path / "data", tmp_path / "repo"
+    with neumann.sync.open(tmp_path / "other", protect=repository) as other:
+        other.put("t", "k", 1)
+    with App(data, shared=True).opened() as app:  # without rows, the directory would count as empty
+        if node == "killed":
+            app.process.send_signal(signal.SIGSTOP)
+            os.waitpid(app.process.pid, os.WUNTRACED)
+            os.kill(node_pid(data), signal.SIGKILL)
+        with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:
+            assert new.get("t", "k") is None and not list(data.glob("aside/*"))
+            app.process.kill()
+    until(lambda: not is_running(data), "the node process has stopped")
+    with neumann.sync.open(data, protect=repository, restore_if_missing=True) as alone:
+        assert alone.get("t", "k").value == 1
+
+
+@pytest.fixture
+def foreign():
+    """A directory of another user, who could not enter `tmp_path`."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with tempfile.TemporaryDirectory() as directory:
+        os.chown(directory, NOBODY, NOBODY)
+        yield Path(directory)
+        until(lambda: not is_running(directory), "the node process has stopped")
+
+
+@pytest.mark.parametrize("settings", [{}, {"shared": False}, {"shared": True}, {"retain_entries": 50_000}])
+def test_root_runs_no_node_in_the_directory_of_another_user(foreign, settings):
+    with pytest.raises(RefusedByState) as raised:
+        neumann.sync.open(foreign, **settings)
+    assert raised.value.detail["owner"] == NOBODY and not list(foreign.iterdir())
+
+
+def test_a_store_that_root_has_created_stays_usable_in_any_directory(foreign):
+    os.chown(foreign, 0, 0)
+    with neumann.sync.open(foreign) as db:
+        db.put("t", "k", 1)
+    os.chown(foreign, NOBODY, NOBODY)
+    with neumann.sync.open(foreign) as db:
+        assert db.get("t", "k").value == 1
+
+
+def test_root_only_attaches_to_the_node_of_another_user(foreign):
+    os.chown(foreign, 0, 0)
+    with App(foreign, shared=True, retain_entries=50_000).opened() as service:
+        # The user may not be able to run this interpreter, so the store changes its owner while it runs.
+        for path in (foreign, *foreign.rglob("*")):
+            with contextlib.suppress(FileNotFoundError):
+                os.chown(path, NOBODY, NOBODY)
+        first = node_pid(foreign)
+        for settings in ({}, {"shared": True, "retain_entries": 50_000}):
+            with neumann.sync.open(foreign, **settings) as script:
+                script.put("t", "k", 1)
+        with pytest.raises(RefusedByState):
+            neumann.sync.open(foreign, shared=True, retain_entries=60_000)
+        assert service("db.get('t', 'k').value") == 1 and node_pid(foreign) == first
+        with neumann.sync.open(foreign, shared=True, retain_entries=50_000, timeout_s=0.5) as script:
+            service.process.kill()
+            service.process.wait()
+            os.kill(first, signal.SIGKILL)
+            with pytest.raises(NeumannError):
+                script.get("t", "k")
+            assert node_pid(foreign) == first
