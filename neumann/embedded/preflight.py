@@ -21,7 +21,7 @@ from neumann.embedded.options import config_of
 from neumann.env import daemon
 from neumann.env.disk import RealDisk
 from neumann.env.io_thread import RealIoThread
-from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, RefusedByState
+from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, Unavailable
 from neumann.format import rpc
 from neumann.format.names import Paths
 from neumann.node.startup import look
@@ -65,7 +65,7 @@ def _check_addresses(config: Config, ports: list[int] | None) -> None:
 def _check_member(config: Config) -> None:
     disk, own, paths = RealDisk(), config.node, Paths(config.node.data_dir)
     if (node_id := read_identity(disk, paths).node_id) != own.id:
-        raise RefusedByState(
+        raise Unavailable(
             f"{paths.root} belongs to node {node_id!r}, and this node is {own.id!r}",
             remedy=f"pass node_id={node_id!r}, or open another directory",
         )
@@ -77,7 +77,7 @@ def _check_member(config: Config) -> None:
             detail={"key": "[node] peers"},
         )
     if state.moved:
-        raise RefusedByState(
+        raise Unavailable(
             f"the running member in {paths.root} would move {state.moved}",
             remedy="correct listen and advertise; to move the member, stop its applications first",
         )

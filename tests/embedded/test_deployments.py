@@ -15,7 +15,8 @@ import trustme
 
 import neumann
 import neumann.sync
-from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, WrongHistory
+from neumann.errors import ConfigError, InUse, NeumannError, RefusedByState, Unavailable, WrongHistory
+from tests.procedures.test_upgrade import check_out
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
 from tests.support.cluster import BIN, must
 from tests.support.ports import free_ports
@@ -52,6 +53,7 @@ def test_new_credentials_take_effect_when_the_old_workers_have_left(tmp_path):
             new("db.close()")
 
 
+@pytest.mark.slow
 def test_a_rotated_credentials_file_takes_effect_after_the_old_worker_is_killed(tmp_path, monkeypatch):
     data, credentials = tmp_path / "data", tmp_path / "credentials"
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(credentials))
@@ -109,7 +111,7 @@ def test_a_refused_open_leaves_the_node_running(tmp_path):
         db.put("t", "k", 1)
         first = node_pid(data)
         for error, settings in (
-            (RefusedByState, {"listen": listen, "node_id": "typo"}),
+            (Unavailable, {"listen": listen, "node_id": "typo"}),
             (InUse, {"listen": f"127.0.0.1:{taken.getsockname()[1]}"}),
             (ConfigError, {"listen": listen, "token_file": tmp_path / "missing"}),
             (WrongHistory, {"protect": tmp_path / "repo", "restore_if_missing": True}),
@@ -130,12 +132,15 @@ def test_a_refused_open_leaves_a_member_running(tmp_path):
         with pytest.raises(ConfigError):
             neumann.sync.open(tmp_path / "a", node_id="a", listen=settings["a"]["listen"])
         peers = settings["a"]["peers"] | {"a": elsewhere}
-        with pytest.raises(RefusedByState):
+        with pytest.raises(Unavailable):
             neumann.sync.open(tmp_path / "a", node_id="a", listen=elsewhere, peers=peers)
         assert a("db.get('t', 'k').value") == 1 and node_pid(tmp_path / "a") == first
 
 
-@pytest.mark.parametrize("ending", ["application killed", "node terminated", "archive_command"])
+@pytest.mark.parametrize(
+    "ending",
+    ["application killed", "node terminated", pytest.param("archive_command", marks=pytest.mark.slow)],
+)
 def test_the_node_uploads_at_once(tmp_path, ending):
     data, repository, site = tmp_path / "data", tmp_path / "repo", tmp_path / "site"
     site.mkdir(), repository.mkdir()
@@ -200,6 +205,23 @@ def test_a_store_that_another_application_has_open_is_not_replaced(tmp_path, nod
     until(lambda: not is_running(data), "the node process has stopped")
     with neumann.sync.open(data, protect=repository, restore_if_missing=True) as alone:
         assert alone.get("t", "k").value == 1
+
+
+@pytest.mark.slow
+def test_beside_an_application_of_0_3_0(tmp_path):
+    data, repository = tmp_path / "data", tmp_path / "repo"
+    (tmp_path / "old").mkdir()
+    before = f"import sys; sys.path.insert(0, {str(check_out(tmp_path / 'old', '0.3.0').directory)!r})"
+    with neumann.sync.open(tmp_path / "other", protect=repository) as other:
+        other.put("t", "k", 1)
+    with App(data, before=before, shared=True).opened() as old:
+        first = node_pid(data)
+        with pytest.raises(Unavailable):
+            neumann.sync.open(data, shared=True, node_id="typo")
+        assert old("db.get('t', 'k')") is None and node_pid(data) == first
+        with neumann.sync.open(data, protect=repository, restore_if_missing=True):
+            assert old("db.get('t', 'k')") is None and node_pid(data) != first
+        old("db.put('t', 'k', 2), db.close()")
 
 
 @pytest.fixture
