@@ -221,7 +221,7 @@ def test_beside_an_application_of_0_3_0(tmp_path):
         assert old("db.get('t', 'k')") is None and node_pid(data) == first
         with neumann.sync.open(data, protect=repository, restore_if_missing=True):
             assert old("db.get('t', 'k')") is None and node_pid(data) != first
-        old("db.put('t', 'k', 2), db.close()")
+        old("db.close()")
 
 
 @pytest.fixture
