@@ -7,7 +7,6 @@ only come from the configured address.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import ssl
 from typing import Any, cast
@@ -26,6 +25,8 @@ _OUTBOX_BYTES_MAX = 64 * 1024 * 1024
 _REDIAL_S = 0.1
 _DIAL_TIMEOUT_S = 2.0
 _UNACKNOWLEDGED_S = 5
+_SENT_DATA = "it sent data"
+_REJECTIONS = ssl.SSLError | ConnectionResetError | BrokenPipeError
 _SOCKET_OPTIONS = tuple(
     (level, getattr(socket, name), value)
     for level, name, value in (
@@ -45,7 +46,8 @@ class _Link(asyncio.Protocol):
     """The outgoing connection to one address. If it is down, the next message opens it again.
 
     The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
-    it is running, although the call failed.
+    it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve, and
+    "handshake" if TLS fails or the peer closes a new connection without a response.
     """
 
     def __init__(self, address: str, handler: PeerHandler | None, tls: Tls, token: str) -> None:
@@ -63,6 +65,7 @@ class _Link(asyncio.Protocol):
         self._next_id = 1
         self._closed = False
         self._reaction = ""
+        self._failure: tuple[str, str] | None = None  # (cause, text) of the last dial
 
     def send(self, data: bytes) -> None:
         transport = self._transport
@@ -82,6 +85,7 @@ class _Link(asyncio.Protocol):
             await asyncio.wait([self._dialling], timeout=max(0.0, deadline - loop.time()))
             if self._transport is None:
                 text = self._reaction or f"{self.address} can't be reached"
+                text = self._failure[1] if self._failure else text
                 raise Unavailable(text, remedy="is that node running?", detail=self._detail())
         call_id, self._next_id = self._next_id, self._next_id + 1
         future: asyncio.Future[Any] = loop.create_future()
@@ -97,7 +101,8 @@ class _Link(asyncio.Protocol):
             self._calls.pop(call_id, None)
 
     def _detail(self) -> dict[str, Any]:
-        return {"reached": True} if self._reaction else {}
+        cause = {"cause": self._failure[0]} if self._failure else {}
+        return {"reached": True, **cause} if self._reaction else cause
 
     def close(self) -> None:
         self._closed = True
@@ -117,15 +122,29 @@ class _Link(asyncio.Protocol):
         host, port = split_address(self.address)
         self._reaction = ""
         try:
-            with contextlib.suppress(OSError):  # from the lookup
-                resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-                for ip in dict.fromkeys(str(target[0]) for *_, target in resolved):
-                    for context in self._tls.now.dials:
-                        if await self._reaches(ip, port, context, host):
-                            return
+            for ip in await self._resolve(host, port):
+                for context in self._tls.now.dials:
+                    if await self._reaches(ip, port, context, host):
+                        return
             await asyncio.sleep(_REDIAL_S)
         finally:
             self._dialling = None
+
+    async def _resolve(self, host: str, port: int) -> list[str]:
+        def failed(why: object) -> None:
+            self._failure = "lookup", f"the name {host} does not resolve ({why})"
+
+        loop = asyncio.get_running_loop()
+        overdue = loop.call_later(_DIAL_TIMEOUT_S, failed, "no response from DNS")
+        try:
+            resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:  # the second for a name with an empty or overlong label
+            failed(error)
+            return []
+        finally:
+            overdue.cancel()
+        self._failure = None
+        return [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
 
     async def _reaches(self, ip: str, port: int, context: ssl.SSLContext | None, host: str) -> bool:
         loop, name = asyncio.get_running_loop(), host if context is not None else None
@@ -135,8 +154,9 @@ class _Link(asyncio.Protocol):
         except (OSError, TimeoutError) as error:
             if isinstance(error, ssl.SSLError | ssl.CertificateError):
                 self._tls.handshake_failed(self.address, error)
-            if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError):
+            if isinstance(error, _REJECTIONS):
                 self._reaction = f"TLS handshake with {self.address} failed: {describe(error) or 'closed'}"
+                self._failure = "handshake", self._reaction
             # uvloop closes a connection that was made just as we gave up, but doesn't tell its protocol.
             self.connection_lost(None)
             return False
@@ -147,6 +167,7 @@ class _Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._together = CoalescingWriter(self._transport)
+        self._failure = None
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
         self._peer = name_of_peer(self._transport)
@@ -162,7 +183,7 @@ class _Link(asyncio.Protocol):
         self._waiting = []
 
     def data_received(self, data: bytes) -> None:
-        self._reaction = "it sent data"
+        self._reaction = _SENT_DATA
         try:
             self._unpacker.feed(data)
             for message in self._unpacker:
@@ -186,7 +207,12 @@ class _Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:
+            # TLS 1.3 rejects a client's certificate only after the client has finished its handshake.
+            is_rejected = self._reaction != _SENT_DATA and isinstance(exc, _REJECTIONS | None)
             self._reaction = f"the connection to {self.address} broke"
+            if is_rejected:
+                self._reaction += " during the handshake"
+                self._failure = "handshake", self._reaction
         self._transport = None
         calls, self._calls = self._calls, {}
         for future in calls.values():
