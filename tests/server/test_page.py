@@ -76,6 +76,14 @@ def test_it_is_fresh_while_the_repository_is_read(browser, tmp_path, monkeypatch
         slow.start("--bootstrap")
         browser.open(slow["n1"].admin_url)
         assert browser.wait("writes.innerText != '-'"), "a rate needs two samples"
+        assert "Loading" in browser.run("return document.getElementById('no-backups').innerText")
+
+
+def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
+    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": f"{tmp_path}/unmounted"}}) as down:
+        down.start("--bootstrap")
+        browser.open(down["n1"].admin_url)
+        browser.wait("document.getElementById('no-backups').innerText.includes('unmounted')")
 
 
 def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
@@ -381,6 +389,10 @@ def test_back_up_now(browser, tmp_path):
         browser.resize(1200, 900)
         show(browser, member.admin_url)
         browser.wait("backups.rows.length == 1")
+        browser.wait("reach.innerText.includes('Every write')")
+        browser.until(  # the bar ends at the last entry, not at the present
+            lambda: member.status()["protection"]["window"]["last_time"][:19] in texts(browser, "#reach")[0]
+        )
         browser.click("#backup-now")
         browser.wait("done.innerText.endsWith(' is complete')")
         taken = browser.run("return done.innerText").split()[1]

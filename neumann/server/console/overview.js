@@ -76,9 +76,13 @@ function showRecovery() {
   const { protection, archive } = status, { recoverable_until: until, recoverable_age_s: age } = archive;
   const problems = [
     ...(protection?.problems.map((problem) => problem.cause) ?? [archive.trouble]), ...(listing?.wrong ?? [])];
+  // The text and the time bar name the same end: the last entry that a restore can reach.
+  const line = listing?.lines.find((each) => each.timeline === status.timeline);
+  const end = (line ? windowsOf(line).at(-1) : protection?.window)?.last_time;
   put(at("reach"), [
     !archive.on && !protection && UNPROTECTED,
-    until && `WAL archived up to ${utc(ms(until))}.`,
+    end ? `Restorable up to ${utc(ms(end))}.` : until && !line && `WAL archived up to ${utc(ms(until))}.`,
+    end && !(protection?.lag_seconds ?? archive.lag_entries) && !problems.some(Boolean) && "Every write is archived.",
     until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
   ].filter(Boolean).join(" "));
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
@@ -88,7 +92,7 @@ function showRecovery() {
   draw();
 }
 
-function showBackups() {
+function showBackups(missing) {
   const backups = listing?.backups ?? [];
   const select = (id) => {
     const backup = listing.backups.find((each) => each.id === id);
@@ -98,7 +102,7 @@ function showBackups() {
     at("there").scrollIntoView({ block: "center" });
   };
   put(at("repo"), listing?.repo ?? "");
-  put(at("no-backups"), listing && !backups.length ? "No backups yet." : "");
+  put(at("no-backups"), !listing ? missing || "No repository is configured." : backups.length ? "" : "No backups yet.");
   at("backups-table").hidden = !backups.length;
   fill(at("backups"), backups.map(({ id, name, time, rows, damage, verified, pinned, goes, why, ...backup }) => [
     [button(name ? `${visible(name)} (${id})` : id, () => select(id))],
@@ -142,7 +146,7 @@ async function refreshListing() {
   }
   listingDue = Math.min(listingDue, started + Math.max(LISTING_EVERY_MS, 5 * (performance.now() - started)));
   put(at("missing"), missing);
-  showBackups();
+  showBackups(missing);
   if (status.members) showRecovery();
 }
 
