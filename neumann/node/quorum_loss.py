@@ -80,6 +80,13 @@ def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], r
     return f"start {addresses}; if {_listed(silent)} {are} permanently lost: {steps}"
 
 
+def starts_over(steps: str) -> bool:
+    """Whether these steps may start the cluster again from one node's state or from a backup."""
+    return any(
+        part in steps for part in (_FROM_A_BACKUP, " permanently lost: ", " --if-log-end ", " --until ")
+    )
+
+
 def begin(states: Mapping[str, NodeState], repo: str) -> str:
     """Start from the newest state. The others join it: automatically, or their own remedy is then to
     rejoin. Without a repository, the state of that node must be intact."""

@@ -17,6 +17,7 @@ from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
 from neumann.format.status import Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
+from neumann.node import diagnosis
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
 from neumann.replica.metrics import Metrics
@@ -27,7 +28,7 @@ HELD = "this cluster was restored from another cluster's backup, and archiving h
 HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
 
 _WAIT = f"wait: {admin_command('status', '--wait', 300)}"
-_START = "start {}, or check the network; a lost disk may stay empty"
+_START = "start {}, or check the network; if a disk is lost, start that node with an empty data directory"
 _FREE_SPACE = "free disk space on {}; see neumann-admin aside-list"
 _FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
 _NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
@@ -139,7 +140,7 @@ def verdict(
     """Collect every problem that the leader knows of, and count how many lost nodes a write survives now.
     Only a voter that responds, has caught up and has disk space can replace a lost one."""
     if not replica.leads:
-        return down("no leader that could commit", "try again in a few seconds")
+        return down("no leader has committed an entry yet", "try again in a few seconds")
     voters = replica.raft.configuration.voters
     silent = sorted({*voters} - heard_lately(replica))
     free_min = replica.config.store.disk_free_bytes_min
@@ -149,10 +150,10 @@ def verdict(
     lost = [v for v in silent if v not in replaced]
     wanted = voters_configured(replica)
     problems = list(protection.problems) if protection is not None else []
+    problems += [_contact_problem(replica, lost)] if lost else []
     problems += [
         Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
         for nodes, step, cause, remedy in (
-            (lost, "contact", "no recent contact with {}", _START),
             (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
             (full, "disk-space", "too little disk space on {}", _FREE_SPACE),
             (behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
@@ -174,6 +175,21 @@ def verdict(
     if len(voters) == 1:
         redundancy = "single node, no redundancy"
     return assess(problems, redundancy)
+
+
+def _contact_problem(replica: Replica, lost: list[str]) -> Problem:
+    known = {n: p for n, p in replica.peers.unreachable.items() if n in lost and p.step != diagnosis.SILENT}
+    unlisted = [n for n in lost if n not in replica.config.node.peers]
+    running = [n for n, problem in known.items() if problem.step != diagnosis.UNRESOLVED]
+    stopped = [n for n in lost if n not in unlisted + running]
+    remedies = [_START.format(", ".join(stopped))] if stopped else []
+    remedies += [problem.remedy for problem in known.values()]
+    remedies += [
+        f"start {n}, which is not in `peers`; if it was retired: {admin_command('member-remove', n)}"
+        for n in unlisted
+    ]
+    causes = [f"no recent contact with {', '.join(lost)}", *(problem.cause for problem in known.values())]
+    return Problem("contact", "; ".join(causes), "; ".join(remedies))
 
 
 def own_problems(replica: Replica) -> list[Problem]:
@@ -256,7 +272,7 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
         cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
         return Problem("archive", cause, _FIX_COMMAND)
     if timeout_s and lag.seconds > _LAG_TIMEOUTS_MAX * max(timeout_s, _ARCHIVE_TIMEOUT_S_MIN):
-        why = status.last_error or "archive_command does not end"
+        why = status.last_error or "archive_command has not finished"
         cause = f"the archive is {lag.seconds:.0f} s behind (archive_timeout {timeout_s} s): {why}"
         return Problem("archive", cause, _FIX_COMMAND)
     # The leader cannot see the backups, but each one starts by requesting a snapshot.

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from neumann.errors import DiskFull, NeumannError
@@ -44,12 +44,14 @@ class Peers:
 
     `successors`: node id -> the last report of a storage that may replace the one in the configuration.
     `problems`: node id -> the problems with that member's files; only the leader asks.
+    `unreachable`: node id -> why the node's last probe of that peer failed.
     """
 
     def __init__(self, context: Context, repair: Repair) -> None:
         self.silence_ns = SILENT_TIMEOUTS * context.config.raft.election_timeout_ms * 1_000_000
         self.successors: dict[str, PeerState] = {}
         self.problems: dict[str, list[Problem]] = {}
+        self.unreachable: Mapping[str, Problem] = {}
         self._context = context
         self._repair = repair
         self._identity = context.identity
