@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 def real_env(tls: Tls | None = None) -> Env:
     """The Env of a node; call it on the running event loop. `tls`: how to dial other nodes."""
+    from neumann.env.child import is_frozen
     from neumann.env.command import run_command
     from neumann.env.io_thread import RealIoThread
-    from neumann.env.jobs import RealJobs
+    from neumann.env.jobs import RealJobs, ThreadJobs
     from neumann.env.net import RealNet
 
     disk = RealDisk()
@@ -26,7 +27,7 @@ def real_env(tls: Tls | None = None) -> Env:
         entropy=RealEntropy(),
         disk=disk,
         net=RealNet(tls),
-        jobs=RealJobs(),
+        jobs=ThreadJobs() if is_frozen() else RealJobs(),
         io_thread=RealIoThread,
         run_command=run_command,
         backends=Backends(disk),

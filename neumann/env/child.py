@@ -11,6 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from neumann.env.disk import exists
+from neumann.errors import RefusedByState
 
 if TYPE_CHECKING:
     from socket import socket
@@ -19,6 +20,22 @@ if TYPE_CHECKING:
 _PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 STATUS_LOST = 255
 _POLL_S_MIN, _POLL_S_MAX = 0.001, 0.02
+
+
+def is_frozen() -> bool:
+    """In a program built with PyInstaller or the like, sys.executable runs that program and nothing else."""
+    return bool(getattr(sys, "frozen", False))
+
+
+def check_interpreter() -> None:
+    """Raise RefusedByState if this program cannot start a Python process."""
+    if is_frozen():
+        raise RefusedByState(
+            f"{sys.executable} is a frozen program, which has no interpreter to run a node process",
+            remedy="open the store without shared, protect, listen, peers and admin_listen, and call its "
+            "backup method; or run a server and use neumann.connect",
+            detail={"frozen": sys.executable},
+        )
 
 
 def python_command(code: str) -> list[str]:
@@ -44,7 +61,7 @@ def start_helper(code: str) -> tuple[Popen[bytes], socket]:
     with theirs:
         for end in (ours, theirs):
             end.setblocking(True)  # whatever socket.setdefaulttimeout says
-        fd = theirs.fileno()
+        os.set_blocking(fd := theirs.fileno(), True)  # gevent only emulates blocking
         try:
             command = [*python_command(code), str(fd)]
             return Popen(command, stdin=DEVNULL, stdout=DEVNULL, pass_fds=(fd,), process_group=0), ours

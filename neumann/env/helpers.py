@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from neumann.env import priority, worker
-from neumann.env.child import start_helper
+from neumann.env.child import is_frozen, start_helper
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Files
 from neumann.errors import StorageFailed
@@ -28,11 +28,11 @@ _REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and l
 
 
 def useful_count(disk: Files) -> int:
-    """The useful number of helpers: 0 on one core, at idle priority, or for a simulated disk."""
+    """The useful number of helpers: 0 on one core, at idle priority, if frozen, or for a simulated disk."""
     if not hasattr(os, "sched_getaffinity"):  # only Linux can kill the helpers when their parent dies
         return 0
     cores = len(os.sched_getaffinity(0))
-    if cores == 1 or priority.is_idle() or not isinstance(disk, RealDisk):
+    if cores == 1 or priority.is_idle() or is_frozen() or not isinstance(disk, RealDisk):
         return 0
     return min(cores, _HELPERS_MAX)
 

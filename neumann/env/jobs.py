@@ -16,8 +16,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from neumann.env.child import exit_status, start_helper
+from neumann.env.io_thread import RealIoThread
 from neumann.env.priority import BE_IDLE
-from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job
+from neumann.env.worker import LENGTH_BYTES, PROGRAM, decode_result, encode_job, run_here
 from neumann.errors import StorageFailed
 
 _NICE = 15
@@ -49,6 +50,28 @@ class RealJobs:
     async def close(self) -> None:
         for helper in self._helpers.values():
             await helper.stop()
+
+
+class ThreadJobs:
+    """Runs each job function in a thread of its own, for a program that cannot start helper processes."""
+
+    def __init__(self) -> None:
+        self._threads: dict[str, RealIoThread] = {}
+
+    async def run(
+        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
+    ) -> dict[str, Any]:
+        thread = self._threads.setdefault(function, RealIoThread("job"))
+        return dict(await thread.run(lambda: run_here(function, params)))
+
+    async def close(self) -> None:
+        """A thread cannot be killed, and must not write once the directory is unlocked: wait for its job."""
+        while self._threads:
+            _, thread = self._threads.popitem()
+            try:
+                await thread.run(lambda: None)
+            finally:
+                thread.close()
 
 
 class _Helper:

@@ -79,6 +79,12 @@ def main(channel: int | None = None) -> None:
             is_first = False
 
 
+def run_here(function: str, params: Mapping[str, object]) -> dict[str, Any]:
+    """Run a job in this process, with the values and errors that it would have in a helper."""
+    request = encode_job(function, params)[LENGTH_BYTES:]
+    return decode_result(pack(_answer(request)))
+
+
 def _answer(request: bytes) -> tuple[Any, Any]:
     function, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
     module, _, name = _MOVED.get(function, function).partition(":")
