@@ -14,11 +14,22 @@ from queue import SimpleQueue
 from typing import Any
 
 from neumann.env.interfaces import DoneCallback
+from neumann.env.threads import start_thread
+from neumann.errors import StorageFailed
 
 _Work = tuple[Callable[[], Any], DoneCallback]
 _FAST_S, _SMOOTHING = 0.001, 8
 """Short work runs on the loop only while its moving average is below _FAST_S. So a slow disk never blocks the
 loop, and a stall moves the work back to the thread."""
+
+
+def interrupted(interrupt: BaseException) -> StorageFailed:
+    """The failure of a node in whose write a signal handler has raised an exception."""
+    return StorageFailed(
+        f"a write was interrupted by {type(interrupt).__name__}, and may or may not have taken effect",
+        remedy="close the store and open it again: every acknowledged write is kept",
+        detail={"interrupted": type(interrupt).__name__},
+    )
 
 
 class RealIoThread:
@@ -33,11 +44,11 @@ class RealIoThread:
         self._average_s = _SMOOTHING * _FAST_S  # assume a slow disk at first
 
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        if not self._is_started:  # most I/O threads of a small store never get any work
+            start_thread(self._thread)
+            self._is_started = True
         self._submitted += 1
         self._queue.put((work, done))
-        if not self._is_started:  # most I/O threads of a small store never get any work
-            self._is_started = True
-            self._thread.start()
 
     @property
     def can_run_inline(self) -> bool:
@@ -59,6 +70,9 @@ class RealIoThread:
             result = self.run_inline(work)
         except Exception as caught:
             error = caught
+        except BaseException as interrupt:  # Ctrl-C: without `done`, the caller would wait for ever
+            self._loop.call_soon(done, None, interrupted(interrupt))
+            raise
         self._loop.call_soon(done, result, error)
 
     async def run(self, work: Callable[[], Any]) -> Any:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from neumann.env.threads import check_gevent, start_thread
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 
 if sys.platform == "win32":  # only clients run there
@@ -24,31 +25,40 @@ _T = TypeVar("_T")
 _CANCEL_S = 1.0
 
 
+class Caller:
+    """One of several users of a LoopThread, whose coroutines `LoopThread.dismiss` can cancel."""
+
+    is_dismissed = False
+
+
 class LoopThread:
     """Runs from its creation until `close`. It does not keep the process alive."""
 
     def __init__(self, name: str) -> None:
-        gevent = sys.modules.get("gevent.monkey")
-        if gevent is not None and gevent.is_module_patched("threading"):
-            raise Unavailable(
-                "neumann.sync needs real threads, and gevent has replaced them",
-                remedy="gevent.monkey.patch_all(thread=False), or another kind of worker",
-            )
-        self._loop = new_event_loop()
+        check_gevent(needs_threads=True, runs_node=False)
+        try:
+            self._loop = new_event_loop()
+        except OSError as error:
+            remedy = "raise the limit on open files (ulimit -n)"
+            raise Unavailable(f"can't create an event loop: {error}", remedy=remedy) from error
         self._runs: set[Reply[Any]] = set()
         self.calls: set[Reply[Any]] = set()
         """The replies that threads wait for in `call`; read only."""
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
-        self._thread.start()
+        try:
+            start_thread(self._thread)
+        except Unavailable:
+            self._loop.close()
+            raise
 
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs. It does not in a forked child, and its loop must not be touched there."""
         return self._thread.is_alive()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    def run(self, work: Coroutine[Any, Any, _T], caller: Caller | None = None) -> _T:
         """Run the coroutine and return its result. If the waiting thread is interrupted, it is cancelled."""
-        reply = _TaskReply(work)
+        reply = _TaskReply(work, caller)
         self._wait(self._runs, reply, reply.start, self._loop)
         return reply.result()
 
@@ -80,6 +90,19 @@ class LoopThread:
             raise _closed() from None
         finally:
             waiting.discard(reply)
+
+    def dismiss(self, caller: Caller) -> None:
+        """Fail the coroutines of this caller, also those that have not started yet."""
+
+        def cancel() -> None:
+            for reply in self._runs.copy():
+                if isinstance(reply, _TaskReply) and reply.caller is caller and reply.has_started:
+                    reply.cancel()
+
+        caller.is_dismissed = True
+        if self.is_alive:
+            with contextlib.suppress(RuntimeError):  # it was closed meanwhile, which fails them too
+                self._loop.call_soon_threadsafe(cancel)
 
     def close(self) -> None:
         """End the loop and its thread. Calls that other threads still wait for fail."""
@@ -138,17 +161,22 @@ class Reply(Generic[_T]):
 class _TaskReply(Reply[_T]):
     """The result of a coroutine. Its task sets it, because a callback would take another turn of the loop."""
 
-    def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
+    def __init__(self, work: Coroutine[Any, Any, _T], caller: Caller | None) -> None:
         super().__init__()
+        self.caller = caller
         self._work = work
         self._task: asyncio.Task[None] | None = None
-        self._has_started = False
+        self.has_started = False
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._task = loop.create_task(self._run())
 
     async def _run(self) -> None:
-        self._has_started = True
+        if self.caller is not None and self.caller.is_dismissed:
+            self.abandon()
+            self.set_exception(_closed())
+            return
+        self.has_started = True
         try:
             self.set_result(await self._work)
         except asyncio.CancelledError:
@@ -163,7 +191,7 @@ class _TaskReply(Reply[_T]):
         self.abandon()
 
     def abandon(self) -> None:
-        if not self._has_started:
+        if not self.has_started:
             self._work.close()
 
 

@@ -1,14 +1,46 @@
-"""Runs blocking work in a thread from which it can await coroutines on the caller's event loop."""
+"""Threads in an application's process: starting them, and blocking work that awaits coroutines."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
+from contextvars import copy_context
 from typing import Any, TypeVar
 
+from neumann.errors import Unavailable
+
 T = TypeVar("T")
+
+
+def check_gevent(*, needs_threads: bool, runs_node: bool) -> None:
+    """gevent's queues and child processes fail in any real thread but the main one, and its
+    deferred `os.close` hangs the start of a child."""
+    if (monkey := sys.modules.get("gevent.monkey")) is None:
+        return
+    if monkey.is_module_patched("threading"):
+        patched = ["threading"] if needs_threads else []
+    else:
+        patched = list(filter(monkey.is_module_patched, ("queue", "subprocess", "os"))) if runs_node else []
+    if patched:
+        raise Unavailable(
+            f"neumann needs real threads, and gevent has patched {' and '.join(patched)}",
+            remedy="call gevent.monkey.patch_all(thread=False, queue=False, subprocess=False, os=False, "
+            "signal=False) instead, or use another kind of worker, such as gunicorn's gthread",
+            detail={"patched": patched},
+        )
+
+
+def start_thread(thread: threading.Thread) -> None:
+    try:
+        thread.start()
+    except RuntimeError as error:
+        raise Unavailable(
+            f"can't start the thread {thread.name}: {error}",
+            remedy="raise the limit on processes (ulimit -u), and use the store before the program exits",
+        ) from error
 
 
 class Bridge:
@@ -21,8 +53,18 @@ class Bridge:
 
     async def run(self, work: Callable[[], T]) -> T:
         """If the caller is cancelled, the work ends at its next `wait`, without being waited for."""
-        try:
-            return await asyncio.to_thread(work)
+        result: Future[T] = Future()
+        result.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                result.set_result(work())
+            except BaseException as error:
+                result.set_exception(error)
+
+        try:  # not in an executor: those refuse work once the main thread has returned
+            start_thread(threading.Thread(target=copy_context().run, args=(run,), name="bridge", daemon=True))
+            return await asyncio.wrap_future(result)
         finally:
             self._cancelled.set()
             if self._waiting is not None:
