@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Self
 
 import neumann.upgrade_guard  # noqa: F401
@@ -10,7 +11,7 @@ from neumann.client.arguments import text
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import BadInput, NotFound, WrongHistory
+from neumann.errors import BadInput, NotFound, StorageFailed, WrongHistory
 from neumann.format.command import row_key, split_row_key, unpack_value
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
@@ -28,6 +29,14 @@ from neumann.store.view import View, scan_range
 from neumann.tools.export_sources import ViewSource
 
 _ATTEMPTS = 3
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(f"a table file cannot be read: {error}", remedy="check the disk") from error
 
 
 class PastState:
@@ -52,6 +61,7 @@ class PastState:
         """Release the files. May be called twice."""
         self._view = None
 
+    @_reading()
     def get(self, table: str, key: str) -> Row | None:
         """The row, or None."""
         version = self._rows.get(row_key(text("table", table), text("key", key)))
@@ -72,19 +82,22 @@ class PastState:
         """Rows in key order. `start` is inclusive and `stop` exclusive, also in reverse."""
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
         count = 0
-        for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
-            rows = list(zip(*run, strict=True))
-            for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
-                if limit is not None and count >= limit:
-                    return
-                assert packed is not None, "a view has no deleted rows"
-                count += 1
-                yield Row(table, split_row_key(row)[1], unpack_value(packed), revision, time_ns)
+        with _reading():
+            for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
+                rows = list(zip(*run, strict=True))
+                for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
+                    if limit is not None and count >= limit:
+                        return
+                    assert packed is not None, "a view has no deleted rows"
+                    count += 1
+                    yield Row(table, split_row_key(row)[1], unpack_value(packed), revision, time_ns)
 
+    @_reading()
     def tables(self) -> list[str]:
         """The names of the tables that hold a row."""
         return self._rows.tables()
 
+    @_reading()
     def query(
         self,
         sql: str,

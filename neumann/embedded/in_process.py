@@ -2,20 +2,22 @@
 
 It is one node with the code and the guarantees of a server: a write is on disk when `put` returns. A server
 can run on the directory later, and the same tools back it up and restore it. The node runs on the caller's
-event loop and has no port. For several processes, peers or backups, see shared/.
+event loop and has no port. For several processes, peers or backups, see shared.py.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Mapping, Sequence
+import os
+from collections.abc import Awaitable, Generator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
 from neumann.env.identity import process_id
-from neumann.errors import InUse, NotLeader, Unavailable
+from neumann.env.io_thread import interrupted
+from neumann.errors import InUse, NeumannError, NotLeader, OutcomeUnknown, StorageFailed, Unavailable
 from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.outcome import index_of
@@ -30,13 +32,17 @@ from neumann.store.table_reader import COLD, PeekResult
 NODE_ID = "embedded"
 _READS_PER_YIELD = 128
 """A direct read never suspends. A caller that polls a row must not starve the node, which shares its loop."""
+_T = TypeVar("_T")
+_holders: dict[str, int] = {}
+"""The real path of each open store -> the process that opened it."""
 
 
 class EmbeddedStore(Store):
-    """A Store whose node runs in this process. Created by `neumann.open`."""
+    """A Store whose node runs in this process. Created by `neumann.open`. Without `timeout_s`, a query or a
+    snapshot has only the node's own limits."""
 
-    def __init__(self, path: str, config: Config | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
-        self._timeout_s = timeout_s
+    def __init__(self, path: str, config: Config | None = None, timeout_s: float | None = None) -> None:
+        self._limit_s, self._timeout_s = timeout_s, timeout_s or REQUEST_TIMEOUT_S
         config = config or Config()
         own = NodeConfig(config.node.id or NODE_ID, path, listen="", admin_listen="")
         self._config = replace(config, node=own)
@@ -46,6 +52,8 @@ class EmbeddedStore(Store):
         self._process = 0
         self._writes: DirectWrites
         self._direct_reads = 0
+        self._interrupt: StorageFailed | None = None
+        self._real_path = ""
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -55,12 +63,18 @@ class EmbeddedStore(Store):
             self._own_node()
             return self
         self._loop, self._writes = asyncio.get_running_loop(), DirectWrites(self._timeout_s)
-        self._process = process_id()
+        self._process, self._interrupt = process_id(), None
+        self._real_path = os.path.realpath(self._config.node.data_dir)
         try:
             self._node = await Node.start(self._config, real_env(), bootstrap=True)
         except InUse as error:
             explain_lock(error)
+            if _holders.get(self._real_path) == self._process:
+                error.message = f"{self._config.node.data_dir} is already open in this program"
+                error.remedy = "use that store, close it first, or pass shared=True to every open"
+                error.args, error.detail["this_process"] = (error.message,), True
             raise
+        _holders[self._real_path] = self._process
         try:
             await self._node.barrier()
             await self._node.host.running_replica().expiry.catch_up()
@@ -78,6 +92,7 @@ class EmbeddedStore(Store):
                 await self._background.drain()
             finally:
                 self._node = None
+                _holders.pop(self._real_path, None)
                 await end_all(node.stop, self._writes.close)
 
     @property
@@ -98,8 +113,37 @@ class EmbeddedStore(Store):
             )
         return node
 
-    def _writing_node(self) -> Node:
+    @property
+    def _has_failed(self) -> bool:
+        return (node := self._node) is not None and node.failed.done()
+
+    def _serving_node(self) -> Node:
         node = self._own_node()
+        if (interrupt := self._interrupt) is not None:
+            text = f"this store has stopped: {interrupt.message}"
+            raise Unavailable(text, remedy=interrupt.remedy, detail=interrupt.detail)
+        return node
+
+    async def _call(
+        self, work: Awaitable[_T], late: type[NeumannError] = Unavailable, wait_s: float = 0.0
+    ) -> _T:
+        """Await a call of the node. `late` is raised if it takes `timeout_s` longer than `wait_s`."""
+        try:
+            if self._limit_s is None:
+                return await work
+            async with asyncio.timeout(self._limit_s + wait_s):
+                return await work
+        except TimeoutError:
+            raise late(f"no result within {self._timeout_s:g} s", remedy="pass a larger timeout_s") from None
+        except OSError as error:
+            raise StorageFailed(f"{self._config.node.data_dir}: {error}", remedy="check the disk") from error
+        except Unavailable:
+            if self._node is None:  # a stopped node knows only why it has no replica
+                raise Unavailable("the store was closed during this call", remedy="open it again") from None
+            raise
+
+    def _writing_node(self) -> Node:
+        node = self._serving_node()
         node.host.check_directory_if_overdue()
         return node
 
@@ -110,28 +154,31 @@ class EmbeddedStore(Store):
         return index_of(*await self._writing_node().write(raw, self._timeout_s))
 
     async def tables(self, *, stale: bool = False) -> list[str]:
-        return await self._own_node().tables(stale)
+        return await self._call(self._serving_node().tables(stale))
 
     async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
-        return await self._own_node().query(sql, params, stale=stale, rows_max=rows_max)
+        return await self._call(self._serving_node().query(sql, params, stale=stale, rows_max=rows_max))
 
     async def snapshot(self) -> dict[str, Any]:
-        return await self._own_node().snapshot()
+        return await self._call(self._serving_node().snapshot(), OutcomeUnknown)
 
     async def restore_point(self, name: str) -> dict[str, Any]:
-        return await self._own_node().restore_point(arguments.text("name", name))
+        name = arguments.text("name", name)
+        return await self._call(self._serving_node().restore_point(name), OutcomeUnknown)
 
     async def status(self) -> Status:
-        return Status(await self._own_node().status())
+        return Status(await self._call(self._own_node().status()))
 
     async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
-        return await self._own_node().admin.run(name, **inputs)
+        return await self._call(self._serving_node().admin.run(name, **inputs))
 
     async def _validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
-        return await self._own_node().transactions.validate(since, spans, rows)
+        return await self._call(self._serving_node().transactions.validate(since, spans, rows))
 
     async def _commit_if(self, plain: command.Command, since: int, spans: Sequence[Any]) -> int:
-        ranged = await self._own_node().transactions.ranged(command.encode(plain), since, spans)
+        ranged = await self._call(
+            self._serving_node().transactions.ranged(command.encode(plain), since, spans)
+        )
         return await self._commit(plain, ranged)
 
     async def _commit(self, plain: command.Command, encoded: bytes = b"") -> int:
@@ -139,7 +186,13 @@ class EmbeddedStore(Store):
         replica = node.host.replica
         if replica is not None and replica.raft.role == "leader":
             try:
-                return index_of(*await self._writes.write(replica, raw))
+                result = self._writes.write(replica, raw)
+            except (KeyboardInterrupt, SystemExit) as interrupt:  # the write is half done, on this loop
+                self._interrupt = interrupted(interrupt)
+                node.fail(self._interrupt)
+                raise
+            try:
+                return index_of(*await result)
             except NotLeader:  # nothing was written, and the ordinary path waits for the next term
                 pass
         return index_of(*await node.write(raw, self._timeout_s))
@@ -160,13 +213,13 @@ class EmbeddedStore(Store):
         return index_of(*await node.replica.proposer.submit_first(raw))
 
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
-        node = self._own_node()
+        node = self._serving_node()
         self._direct_reads += 1
         if self._direct_reads % _READS_PER_YIELD:
             version = read_now(node.host.replica, command.row_key(table, key))
             if version is not COLD:
                 return version
-        return await node.get(table, key, stale)
+        return await self._call(node.get(table, key, stale))
 
     def _read_in_thread(self, table: str, key: str) -> PeekResult:
         """For neumann.sync. While a write is in flight this returns COLD, so that a busy reader waits for the
@@ -179,14 +232,17 @@ class EmbeddedStore(Store):
     async def _page(
         self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool
     ) -> tuple[Sequence[Any], str]:
-        return await self._own_node().scan(
+        page = self._serving_node().scan(
             table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse, stale=stale
         )
+        return await self._call(page)
 
     async def _changes(
         self, table: str, prefix: str, since: int | None, wait_s: float
     ) -> tuple[Sequence[Any], int]:
-        return await self._own_node().watching.read(table, prefix, since, wait_s)
+        return await self._call(
+            self._serving_node().watching.read(table, prefix, since, wait_s), wait_s=wait_s
+        )
 
     async def _feature_level(self) -> int:
         return self._own_node().feature_level
