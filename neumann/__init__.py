@@ -159,6 +159,13 @@ if not TYPE_CHECKING:
         return sorted({*globals(), *__all__, *_MODULES})
 
 
+class _Default(float):
+    """Tells the default of `timeout_s` from the same number passed by the caller."""
+
+
+_TIMEOUT_S = _Default(10.0)
+
+
 def open(
     path: PathLike,
     *,
@@ -171,7 +178,7 @@ def open(
     shared: bool | None = None,
     restore_if_missing: bool = False,
     wait_s: float = 30.0,
-    timeout_s: float = 10.0,
+    timeout_s: float = _TIMEOUT_S,
     **settings: object,
 ) -> EmbeddedStore | SharedStore:
     """The store in the directory `path`, which is created if needed. Use it with `async with`, or await it.
@@ -185,15 +192,18 @@ def open(
       With `restore_if_missing`, an empty or outdated directory is first restored from there.
 
     Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
-    call. `settings` are any other keys of the configuration, such as `tls="require"`."""
+    call; unless it is passed, only the writes of a store in this process. `settings` are any other keys of
+    the configuration, such as `tls="require"`."""
     if sys.platform == "win32":
         from neumann.errors import NeumannError
 
         raise NeumannError(
             "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
         )
+    from neumann.embedded import sharing
     from neumann.embedded.options import options_of
-    from neumann.env import local
+    from neumann.env import child, local, owner, threads
+    from neumann.errors import BadInput
 
     named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
     options = options_of(
@@ -206,6 +216,11 @@ def open(
         timeout_s=timeout_s,
     )
     data_dir = options.config.node.data_dir
+    if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):
+        raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
+    threads.check_gevent(needs_threads=False, runs_node=True)
+    if options.is_shared:
+        child.check_interpreter()
     may_attach = shared is None and not options.settings  # as a script does, beside a running service
     if options.is_shared or (may_attach and local.socket_address(data_dir)):
         from neumann.embedded.shared import SharedStore
@@ -213,7 +228,7 @@ def open(
         return SharedStore(options)
     from neumann.embedded.in_process import EmbeddedStore
 
-    return EmbeddedStore(data_dir, options.config, options.timeout_s)
+    return EmbeddedStore(data_dir, options.config, None if timeout_s is _TIMEOUT_S else options.timeout_s)
 
 
 def connect(

@@ -9,31 +9,34 @@ Each method is that of neumann.Store without `await`, with the same guarantees a
 background thread does the work. Any number of threads may share one store; their requests are batched.
 Clients and shared stores also work in a forked child, where an in-process store raises an error.
 
-Without `with`, a store stays open until `close` or the end of the program. An in-process store that is no
-longer referenced is also closed before another one opens, so that a notebook's cell can run again.
+Without `with`, a store stays open until `close` or the end of the program. Calls of `open` with the same
+directory and settings share one store, which closes with its last handle. An in-process store that is no
+longer referenced is also closed before another one opens.
 """
 
 from __future__ import annotations
 
 import atexit
 import functools
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
-from weakref import WeakSet
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
 from neumann.client.blocking_rows import BlockingRows
 from neumann.client.rows import Operation, keeping
-from neumann.env.loop_thread import LoopThread, Turns
+from neumann.embedded import sharing
+from neumann.env.loop_thread import Caller, LoopThread, Turns
 from neumann.env.mutex import Mutex
+from neumann.env.threads import check_gevent
 from neumann.errors import NotLeader, Unavailable
 from neumann.format import command
 from neumann.machine.outcome import index_of
 
 if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore
+    from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
@@ -58,6 +61,8 @@ def _blocking(
 class Store(BlockingRows):
     """A neumann.Store without asyncio. Created by `open` and `connect`; a context manager."""
 
+    _caller: Caller | None = None
+
     def __init__(self, store: EmbeddedStore | Client) -> None:
         self._store: EmbeddedStore | Client = store
         self._in_process = None if isinstance(store, Client) else store
@@ -75,11 +80,6 @@ class Store(BlockingRows):
     def __exit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
         with keeping(raised):
             self.close()
-
-    def __del__(self) -> None:
-        # Closing here could deadlock: the collector may run in one of the store's own threads.
-        if self._thread is not None:
-            _unreferenced.add(self)
 
     def close(self) -> None:
         """Close the store; may be called twice. Every acknowledged write is already on disk. The last `close`
@@ -171,7 +171,7 @@ class Store(BlockingRows):
         except BaseException:
             work.close()
             raise
-        return thread.run(work)
+        return thread.run(work, self._caller)
 
     def _running_thread(self) -> LoopThread:
         """The store's thread. The first call opens the store, and a forked child starts its own thread."""
@@ -179,7 +179,7 @@ class Store(BlockingRows):
             return thread
         with self._opening:
             if self._is_closed:
-                raise Unavailable("this store is not open", remedy="it was closed; open it again")
+                raise _not_open()
             if self._thread is None:
                 self._thread = self._open()
             elif not self._thread.is_alive:
@@ -189,7 +189,6 @@ class Store(BlockingRows):
             return self._thread
 
     def _open(self) -> LoopThread:
-        _close_unreferenced()
         thread = LoopThread("neumann.sync")
         try:
             thread.run(self._store.__aenter__())
@@ -198,27 +197,58 @@ class Store(BlockingRows):
             raise
         if self._in_process is None:  # it may serve peers or a port, even without a reference
             atexit.register(self.close)
-        else:
-            _in_process_stores.add(self)
         return thread
 
 
-_in_process_stores: WeakSet[Store] = WeakSet()
-_unreferenced: set[Store] = set()
+class _Handle(Store):
+    """What `open` returns: one user of a store that other handles may share (embedded/sharing.py)."""
+
+    _caller: Caller
+
+    def __init__(self, store: EmbeddedStore | SharedStore) -> None:
+        super().__init__(store)
+        self._unopened = store
+        self._join()
+
+    def _join(self) -> None:
+        self._open_store = sharing.join(self, self._unopened, Store)
+        self._owner: Store = self._open_store.blocking
+        self._store, self._thread, self._is_closed = self._owner._store, None, False
+        self._caller = Caller()
+
+    def __enter__(self) -> Self:
+        if self._is_closed or self._owner._is_closed:
+            self._join()
+        self._running_thread()
+        return self
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._open_store.leave(self)
+        if (thread := self._owner._thread) is not None:  # it stays open for other handles
+            thread.dismiss(self._caller)
+
+    @contextmanager
+    def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
+        self._running_thread()
+        with self._owner.lock(name, ttl=ttl, wait_s=wait_s) as held:  # it is released even after `close`
+            self._running_thread()  # it may have been closed during the wait
+            yield held
+
+    def _running_thread(self) -> LoopThread:
+        if self._is_closed:
+            raise _not_open()
+        if self._thread is None:
+            sharing.close_unreferenced()
+        if (thread := self._owner._running_thread()) is not self._thread:
+            self._in_process, self._updating = self._owner._in_process, self._owner._updating
+            self._open_store.files = self._open_store.files or sharing.file_ids(self._open_store.directory[1])
+            self._thread = thread
+        return thread
 
 
-def _close_unreferenced() -> None:
-    for store in _unreferenced.copy():
-        store.close()
-        if not store._inherited:
-            _unreferenced.discard(store)
-
-
-@atexit.register
-def _close_in_process_stores() -> None:
-    with ExitStack() as closing:
-        for store in {*_in_process_stores, *_unreferenced}:
-            closing.callback(store.close)
+def _not_open() -> Unavailable:
+    return Unavailable("this store is not open", remedy="it was closed; open it again")
 
 
 def open(
@@ -233,12 +263,14 @@ def open(
     shared: bool | None = None,
     restore_if_missing: bool = False,
     wait_s: float = 30.0,
-    timeout_s: float = 10.0,
+    timeout_s: float = neumann._TIMEOUT_S,
     **settings: object,
 ) -> Store:
     """The store in the directory `path`; see neumann.open.
 
-    A shared store is open when this returns. An in-process store opens with `with`, or at its first call."""
+    A shared store is open when this returns. An in-process store opens with `with`, or at its first call.
+    If this process has it open with the same settings, the result is another handle of that store."""
+    check_gevent(needs_threads=True, runs_node=False)
     opened = neumann.open(
         path,
         node_id=node_id,
@@ -253,8 +285,23 @@ def open(
         timeout_s=timeout_s,
         **settings,
     )
-    store = Store(opened)
-    return store.__enter__() if isinstance(opened, Client) else store
+    handle = _Handle(opened)
+    if isinstance(opened, Client):
+        try:
+            was_open = handle._owner._thread is not None
+            handle._running_thread()
+            if was_open and opened._options.config.security.tls_cert_file:
+                handle._run(_attach_once(opened))
+        except BaseException as error:
+            handle.__exit__(type(error), error)
+            raise
+    return handle
+
+
+async def _attach_once(store: SharedStore) -> None:
+    """The node reads its certificates again for each application that attaches."""
+    async with store:
+        pass
 
 
 def connect(

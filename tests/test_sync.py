@@ -10,7 +10,6 @@ import threading
 from collections.abc import Iterator
 from itertools import islice, product
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -212,7 +211,7 @@ def test_threads_share_a_store(store: Store) -> None:
 def test_what_was_written_is_there_after_the_end(tmp_path: Path) -> None:
     with neumann.sync.open(str(tmp_path / "data")) as db:
         db.put("t", "k", "v")
-        with pytest.raises(InUse), neumann.sync.open(str(tmp_path / "data")):
+        with pytest.raises(InUse), neumann.sync.open(str(tmp_path / "data"), batch_rows_max=3):
             pass
     with pytest.raises(Unavailable, match="not open"):
         db.get("t", "k")
@@ -313,14 +312,6 @@ def test_an_embedded_store_reports_that_it_belongs_to_the_parent(tmp_path: Path)
         parent.wait(20)  # the child lives on until its alarm
         with neumann.sync.open(str(tmp_path / "data")) as db:
             assert [row.key for row in db.scan("t")] == ["parent"]
-
-
-def test_gevent_without_real_threads_is_an_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The first call would wait for ever."""
-    patched = SimpleNamespace(is_module_patched=lambda name: name == "threading")
-    monkeypatch.setitem(sys.modules, "gevent.monkey", patched)
-    with pytest.raises(Unavailable, match="gevent"), neumann.sync.open(str(tmp_path / "data")):
-        pass
 
 
 def test_a_client_works_in_another_event_loop(tmp_path: Path) -> None:

@@ -107,7 +107,7 @@ for _ in range(3):
 def test_a_store_that_is_still_in_use_is_not_closed_for_another(tmp_path):
     with neumann.sync.open(tmp_path) as db:
         with pytest.raises(InUse):
-            neumann.sync.open(tmp_path).tables()
+            neumann.sync.open(tmp_path, batch_rows_max=3).tables()
         db.put("t", "k", 1)
 
 

@@ -1,0 +1,130 @@
+"""Calls of `neumann.sync.open` with the same directory and settings share one store."""
+
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.errors import InUse, NeumannError, StorageFailed, TooLarge, Unavailable
+from tests.embedded.test_in_process import run
+from tests.support.apps import is_running, until
+
+both_kinds = pytest.mark.parametrize("shared", [False, True])
+
+
+@both_kinds
+def test_the_store_closes_with_its_last_handle(tmp_path, shared):
+    data = tmp_path / "data"
+    first = neumann.sync.open(data, shared=shared)
+    first.put("t", "k", 1)
+    (tmp_path / "link").symlink_to(data)
+    with neumann.sync.open(tmp_path / "link", shared=shared) as second, ThreadPoolExecutor() as pool:
+        watching = pool.submit(list, first.watch("other"))
+        with first.lock("job"):
+            first.close()
+            first.close()
+        assert isinstance(watching.exception(60), NeumannError)
+        with pytest.raises(Unavailable):
+            first.get("t", "k")
+        with second.lock("job", wait_s=0):
+            second.put("t", "k", 2)
+        with first:
+            assert first.get("t", "k").value == 2
+        second.put("t", "k", 3)
+    assert not is_running(data)
+    with neumann.sync.open(data, batch_rows_max=3) as db:
+        assert db.get("t", "k").value == 3
+
+
+@both_kinds
+def test_an_open_in_each_request_needs_no_descriptors(tmp_path, shared):
+    with neumann.sync.open(tmp_path, shared=shared) as db:
+        db.put("t", "k", 0)
+        before = len(os.listdir("/proc/self/fd"))
+        kept = [neumann.sync.open(tmp_path, shared=shared) for _ in range(50)]
+        for handle in kept:
+            handle.update("t", "k", lambda old: old + 1)
+        assert len(os.listdir("/proc/self/fd")) < before + 10
+        for handle in kept:
+            handle.close()
+        assert db.get("t", "k").value == 50
+
+
+def test_threads_open_and_close_at_any_time(tmp_path):
+    def request(_):
+        with neumann.sync.open(tmp_path) as db:
+            return db.update("t", "k", lambda old: (old or 0) + 1)
+
+    with ThreadPoolExecutor(3) as pool:
+        assert sorted(pool.map(request, range(30))) == list(range(1, 31))
+
+
+def test_a_dropped_handle_does_not_keep_the_directory(tmp_path):
+    for rows_max in (3, 3, 4, 4):
+        db = neumann.sync.open(tmp_path, batch_rows_max=rows_max)
+        db.put("t", "k", rows_max)
+    db.close()
+    run("import neumann.sync; neumann.sync.open('.').tables()", cwd=tmp_path)
+
+
+def test_a_failed_store_is_not_shared(tmp_path):
+    with neumann.sync.open(tmp_path) as old:
+        old.put("t", "k", 1)
+
+        async def fail():
+            old._store.node.fail(OSError("the disk failed"))
+
+        old._run(fail())
+        with neumann.sync.open(tmp_path) as new:
+            assert new.update("t", "k", lambda value: value + 1) == 2
+
+
+@both_kinds
+def test_the_store_of_a_replaced_directory_is_not_shared(tmp_path, shared):
+    old = neumann.sync.open(tmp_path / "data", shared=shared)
+    old.put("t", "old", 1)
+    shutil.move(tmp_path / "data", tmp_path / "moved")
+    with neumann.sync.open(tmp_path / "data", shared=shared) as new:
+        new.put("t", "new", 1)
+        until(lambda: not is_running(tmp_path / "moved"), "the old node has stopped")
+        with pytest.raises(StorageFailed):
+            old.close()
+        assert [row.key for row in new.scan("t")] == ["new"]
+
+
+def test_the_latest_settings_win_within_one_process(tmp_path):
+    def opened(most):
+        return neumann.sync.open(tmp_path, shared=True, value_bytes_max=most)
+
+    with opened(1000), opened(5000), opened(1000) as db, pytest.raises(TooLarge):
+        db.put("t", "k", b"x" * 2000)
+
+
+@both_kinds
+def test_an_inherited_store_is_not_shared(tmp_path, shared):
+    code = f"""
+import os, neumann.sync
+db = neumann.sync.open("data", shared={shared})
+db.put("t", "parent", 1)
+if not (child := os.fork()):
+    try:
+        with neumann.sync.open("data", shared={shared}) as own:
+            assert own._store is not db._store
+            print(own.get("t", "parent").value)
+    except neumann.errors.InUse as error:
+        print(error.detail.get("this_process", "parent"))
+    raise SystemExit
+assert os.waitpid(child, 0)[1] == 0
+db.put("t", "parent", 2)
+"""
+    assert run(code, cwd=tmp_path).stdout.strip() == ("1" if shared else "parent")
+
+
+async def test_the_async_open_names_this_program(tmp_path):
+    async with neumann.open(tmp_path):
+        with pytest.raises(InUse) as refused:
+            await neumann.open(tmp_path)
+    assert refused.value.detail["this_process"]

@@ -1,0 +1,151 @@
+"""Scripts and unusual interpreters get a working store, or an error that tells the truth."""
+
+import asyncio
+import os
+import re
+import threading
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.env.io_thread import RealIoThread
+from neumann.errors import BadInput, StorageFailed, Unavailable
+from tests.embedded.test_in_process import run
+
+FOREVER = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c"
+USE = """
+import os, neumann.sync
+def use(**settings):
+    try:
+        with neumann.sync.open("data", **settings) as db:
+            db.put("t", "k", 1)
+            db.snapshot()
+            os.makedirs("repo", exist_ok=True)
+            db.backup("repo")
+            print(db.get("t", "k").value)
+    except neumann.NeumannError as error:
+        print(error.code, error.remedy)
+"""
+
+
+def test_a_frozen_program_starts_no_process(tmp_path):
+    code = """
+import sys
+sys.frozen = True
+sys.addaudithook(lambda event, _: event == "subprocess.Popen" and os._exit(1))
+use(shared=True)
+assert not os.listdir()
+use()
+print(neumann.Repository("repo").restore("copy", until="latest").rows)
+"""
+    lines = run(USE + code, cwd=tmp_path).stdout.splitlines()
+    assert [line.split()[0] for line in lines] == ["refused", "1", "1"]
+
+
+@pytest.mark.parametrize("patch", ["", "thread=False"])
+def test_the_advice_for_gevent_works(tmp_path, patch):
+    def patched(call):
+        code = f"import gevent.monkey; {call}{USE}use(); use(shared=True)"
+        return run(code, cwd=tmp_path).stdout.splitlines()
+
+    refusals = patched(f"gevent.monkey.patch_all({patch})")
+    assert [line.split()[0] for line in refusals] == ["unavailable"] * 2 and not os.listdir(tmp_path)
+    assert patched(re.search(r"gevent\S+\(.*?\)", refusals[0])[0]) == ["1", "1"]
+
+
+def test_a_backup_after_the_main_thread_has_returned(tmp_path):
+    code = (
+        "import threading; threading.Thread(target=lambda: (threading.main_thread().join(), use())).start()"
+    )
+    assert run(USE + code, cwd=tmp_path).stdout == "1\n"
+
+
+def test_memory_is_no_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for shared in (None, True):
+        with pytest.raises(BadInput):
+            neumann.sync.open(":memory:", shared=shared)
+    assert not os.listdir()
+    with neumann.sync.open("./:memory:") as db:
+        db.put("t", "k", 1)
+    with neumann.sync.open(":memory:") as db:  # as an earlier release created it
+        assert db.get("t", "k").value == 1
+
+
+async def test_only_a_timeout_that_was_passed_bounds_a_query(tmp_path):
+    async with neumann.open(tmp_path, timeout_s=0.2, query_timeout_s=60) as db:
+        with pytest.raises(Unavailable):
+            await db.query(FOREVER)
+    assert neumann.open(tmp_path)._limit_s is None
+    assert neumann.sync.open(tmp_path)._store._limit_s is None
+    assert neumann.open(tmp_path, timeout_s=10.0)._limit_s == 10
+
+
+async def test_a_watch_learns_that_its_store_was_closed(tmp_path):
+    async with neumann.open(tmp_path) as db:
+        waiting = asyncio.ensure_future(anext(db.watch("t")))
+        while not db.node.replica.applier.changes._waiting:
+            await asyncio.sleep(0.01)
+    with pytest.raises(Unavailable, match="closed"):
+        await waiting
+
+
+@pytest.mark.parametrize("writers", [1, 2])
+def test_an_interrupted_write_is_reported(tmp_path, monkeypatch, writers):
+    """A lone write is synced in the caller's task, and concurrent ones in a callback of the loop."""
+
+    async def write():
+        await asyncio.gather(*(db.put("t", "k", 1) for _ in range(writers)), return_exceptions=True)
+
+    monkeypatch.setattr(RealIoThread, "can_run_inline", property(lambda io: io._finished == io._submitted))
+    with asyncio.Runner() as runner:
+        db = runner.run(neumann.open(tmp_path).__aenter__())
+        for _ in range(3):
+            runner.run(write())
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(RealIoThread, "run_inline", _interrupting(RealIoThread.run_inline))
+            runner.run(write())
+        with pytest.raises(neumann.NeumannError, match="KeyboardInterrupt"):
+            runner.run(db.put("t", "next", 1))
+        runner.run(db.close())
+    with neumann.sync.open(tmp_path) as db:
+        assert db.get("t", "k").value == 1
+
+
+def _interrupting(run_inline):
+    def run(*arguments):
+        result = run_inline(*arguments)
+        if threading.current_thread() is threading.main_thread():
+            raise KeyboardInterrupt
+        return result
+
+    return run
+
+
+def test_no_descriptor_for_the_event_loop(tmp_path):
+    code = """
+import resource
+db = neumann.sync.open("data")
+resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+try:
+    db.tables()
+except neumann.NeumannError as error:
+    print(error.code)
+"""
+    assert run(USE + code, cwd=tmp_path).stdout == "unavailable\n"
+
+
+def test_a_read_error_in_a_past_state(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(5, "Input/output error")
+
+    (tmp_path / "repo").mkdir()
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.put("t", "k", 1)
+        db.backup(tmp_path / "repo")
+    with neumann.Repository(tmp_path / "repo").open_at("latest") as past:
+        monkeypatch.setattr(os, "pread", fail)
+        for read in (lambda: past.get("t", "k"), lambda: list(past.scan("t")), past.tables):
+            with pytest.raises(StorageFailed):
+                read()
