@@ -31,10 +31,11 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     await env.net.close()
     lines = [f"here: {_disk_text(on_disk)}"]
     for peer in sorted(peers):
-        lines.append(f"{peer}: {_report_text(reports[peer]) if peer in reports else 'does not answer'}")
+        problem = formation.unreachable.get(peer)
+        lines.append(f"{peer}: {problem.cause if problem else _report_text(reports[peer])}")
     lines.append(f"start: {decision.action} ({decision.reason})")
-    if decision.remedy:
-        lines.append(f"remedy: {decision.remedy}")
+    if remedy := formation.revise("", decision.remedy, on_disk.history)[1]:
+        lines.append(f"remedy: {remedy}")
     return "\n".join(lines) + "\n"
 
 

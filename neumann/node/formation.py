@@ -18,7 +18,8 @@ from neumann.format import history as history_format
 from neumann.format.history import History
 from neumann.format.ids import ID_BYTES, Timeline
 from neumann.format.names import Paths
-from neumann.node import startup
+from neumann.format.status import Problem
+from neumann.node import diagnosis, quorum_loss, startup
 from neumann.node.startup import Data, DiskState, GivenUp, PeerReport
 from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
@@ -48,6 +49,9 @@ class Formation:
         self._start_number = start_number
         self._io_thread = env.io_thread("formation")
         self._storage_id = env.entropy.token(ID_BYTES)
+        self.responding: dict[str, PeerReport] = {}
+        self.unreachable: dict[str, Problem] = {}
+        """The peers that gave a report in the last probe, and why the others did not."""
 
     def renew(self) -> None:
         """Take a new storage id, because the old state is set aside and this directory becomes another
@@ -64,9 +68,25 @@ class Formation:
 
     async def probe(self, some: Mapping[str, str] | None = None) -> dict[str, PeerReport]:
         """Probe all configured peers, or `some`. Only those that respond in time are in the result."""
-        peers = self.peers if some is None else some
-        reports = await asyncio.gather(*(self._probe_one(n, a) for n, a in sorted(peers.items())))
-        return {node_id: report for node_id, report in zip(sorted(peers), reports, strict=True) if report}
+        results = await self.probe_each(self.peers if some is None else some)
+        self.forget()
+        self.responding |= {n: result for n, result in results.items() if isinstance(result, PeerReport)}
+        self.unreachable |= {n: result for n, result in results.items() if isinstance(result, Problem)}
+        return dict(self.responding)
+
+    async def probe_each(self, peers: Mapping[str, str]) -> dict[str, PeerReport | Problem]:
+        """The report of each of these peers, or why there is none."""
+        results = await asyncio.gather(*(self._probe_one(n, a) for n, a in sorted(peers.items())))
+        return dict(zip(sorted(peers), results, strict=True))
+
+    def forget(self) -> None:
+        """Drop the results of the last probe."""
+        self.responding.clear()
+        self.unreachable.clear()
+
+    def revise(self, reason: str, remedy: str, own: History | None) -> tuple[str, str]:
+        """The reason and the remedy, corrected by what the last probe has found."""
+        return diagnosis.revise(reason, remedy, self.unreachable, self.responding, own)
 
     async def probe_after_wait(self) -> dict[str, PeerReport]:
         """As `probe`, after a wait. A leader counts a member as up for a second after its last message. After
@@ -74,18 +94,17 @@ class Formation:
         await asyncio.sleep(_LAST_HEARD_S)
         return await self.probe()
 
-    async def _probe_one(self, node_id: str, address: str) -> PeerReport | None:
+    async def _probe_one(self, node_id: str, address: str) -> PeerReport | Problem:
+        own = self.config.node
         try:
             response = await self._env.net.call(address, "who", [], _PROBE_TIMEOUT_S)
-            report = _parse_report(response, self.config.node.id)
-        except NeumannError:
-            return None
+            report = _parse_report(response, own.id)
+        except NeumannError as error:
+            return diagnosis.of_error(node_id, address, error, f"{own.id}={own.advertise}")
         except (LookupError, TypeError, ValueError) as error:
-            log.warning("%s at %s sent an invalid response: %r", node_id, address, error)
-            return None
+            return diagnosis.of_wrong_response(node_id, address, f"sent an invalid response: {error!r}")
         if report.node_id != node_id:
-            log.warning("%s responds where %s is configured (%s)", report.node_id, node_id, address)
-            return None
+            return diagnosis.of_wrong_response(node_id, address, f"responds as {report.node_id}")
         return report
 
     def who(
@@ -257,7 +276,10 @@ async def remedy_elsewhere(env: Env, config: Config) -> str:
     """What the other nodes allow if the state of this stopped one is corrupt; "" if none of them responds."""
     formation = Formation(env, config, Paths(config.node.data_dir), 0)
     try:
-        return startup.remedy_elsewhere(formation.peers, await formation.probe(), config.backup.repo)
+        remedy = startup.remedy_elsewhere(formation.peers, await formation.probe(), config.backup.repo)
+        if any(report.serves for report in formation.responding.values()):
+            return quorum_loss.rejoin(config.node.id)
+        return formation.revise("", remedy, None)[1]
     finally:
         formation.close()
 

@@ -101,6 +101,7 @@ class Host:
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._bootstrap = bootstrap
         self._checked_ns = 0
+        self._announced = ""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_installing = False
         self.guard = TimelineGuard(self.formation)
@@ -202,7 +203,7 @@ class Host:
                         again = self.replica is None and await self._act(reports)
                 except (Unavailable, OutcomeUnknown) as error:
                     self.decision = self.decision._replace(reason=error.message, remedy=error.remedy)
-                    log.info("not a member yet: %s", error)
+                    log.debug("not a member yet: %s", error)
                     self.on_disk = await self._look()
                 except NeumannError as error:
                     self.fail(error)
@@ -292,15 +293,10 @@ class Host:
         await self.io_thread.run(partial(swap.finish_or_undo, disk, self.paths.root))
 
     def _announce(self, decision: Decision) -> None:
-        if decision != self.decision:
-            level = logging.WARNING if decision.is_about_repository else logging.INFO
-            log.log(
-                level,
-                "%s: %s%s",
-                decision.action,
-                decision.reason,
-                decision.remedy and f"; {decision.remedy}",
-            )
+        """node/change_log.py logs the remedy, if the node has to wait for longer than a moment."""
+        if (line := f"{decision.action}: {decision.reason}") != self._announced:
+            self._announced = line
+            log.log(logging.WARNING if decision.is_about_repository else logging.INFO, "%s", line)
         self.decision = decision
 
     async def _is_confirmed(self, decision: Decision) -> bool:
@@ -313,9 +309,14 @@ class Host:
     def _decide(self, reports: dict[str, PeerReport], on_disk: DiskState) -> Decision:
         own, peers, backup = self.config.node.id, self.formation.peers, self.config.backup
         restores = backup.restore_if_missing
-        return decide(
+        decision = decide(
             on_disk, own, peers, reports, bootstrap=self._bootstrap, repo=backup.repo, restores=restores
         )
+        return self._revised(decision)
+
+    def _revised(self, decision: Decision) -> Decision:
+        reason, remedy = self.formation.revise(decision.reason, decision.remedy, self.on_disk.history)
+        return decision._replace(reason=reason, remedy=remedy)
 
     async def _open(self) -> bool:
         """Open the replica. True if that has to be tried again, as for a corrupt table that no peer can
@@ -344,7 +345,7 @@ class Host:
             end = await self.io_thread.run(partial(log_end, self.env.disk, self.paths))
             self.on_disk = self.on_disk._replace(unopened=error.message, end=end)
             remedy = remedy_for_corruption(self.on_disk, own, self.formation.peers, self._reports, repo)
-            self.decision = Decision(Action.WAIT, error.message, remedy)
+            self.decision = self._revised(Decision(Action.WAIT, error.message, remedy))
             self._retry_s = _OPEN_AGAIN_S
             return True
         self.on_disk = self.on_disk._replace(unopened="")
@@ -352,6 +353,7 @@ class Host:
             self.metrics.count_corruption(kind, outcome)
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
+        replica.peers.unreachable = self.formation.unreachable
         self.env.net.bind(replica.peers)
         try:
             self.directory.watch_state(replica.wal)
@@ -510,7 +512,8 @@ class Host:
             return False, ended.message, ended.remedy
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
-            return False, reason or "no leader", remedy or self._remedy_without_leader(replica)
+            remedy, history = remedy or self._remedy_without_leader(replica), replica.manifest.history
+            return False, *self.formation.revise(reason or "no leader", remedy, history)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
         return True, "", ""
@@ -617,6 +620,8 @@ class Host:
         the cluster has removed it: a removed member gets no messages."""
         has_fencing = replica.state.feature_level >= FENCING_LEVEL
         self._check_state(is_led=bool(replica.raft.leader))
+        if replica.raft.leader and not (has_fencing and replica.raft.role == "leader"):
+            self.formation.forget()  # it does not probe now, so the results would become outdated
         if not self.formation.peers or (replica.raft.leader and not has_fencing):
             return
         if replica.raft.leader:

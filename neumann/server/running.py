@@ -16,6 +16,7 @@ from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import ConfigError, NeumannError
+from neumann.node.change_log import ChangeLog
 from neumann.node.node import Node
 from neumann.protection import Protection
 from neumann.query.statement import limit_memory
@@ -84,7 +85,11 @@ async def running(
 
             admin_server = await admin.serve(node, config, reload)
             stack.push_async_callback(admin_server.close)
-        yield Running(node, rpc_server, reload)
+        changes = asyncio.get_running_loop().create_task(ChangeLog(node.host).run())
+        try:
+            yield Running(node, rpc_server, reload)
+        finally:
+            changes.cancel()  # a stop is no outage
         await node.hand_over()
 
 

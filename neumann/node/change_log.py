@@ -1,0 +1,111 @@
+"""Logs each change of the leader, the quorum, the peers and the verdict, once.
+
+It samples the node beside the write path, as a scrape of /metrics does. The node does not depend on it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable
+from logging import INFO, WARNING
+
+from neumann.format.status import Problem
+from neumann.node import status
+from neumann.node.host import Host
+from neumann.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+_SAMPLE_S, _PROBE_S = 0.5, 1.0
+_STABLE_SAMPLES, _FAILED_PROBES = 3, 2
+"""A state is logged when it has lasted this long, so that an ordinary election is not called an outage."""
+_NUMBER = re.compile(r"\b\d+")
+
+
+class ChangeLog:
+    """What was last logged about each subject, and what may be logged next."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._leader = "", 0
+        self._logged: dict[str, object] = {}
+        self._pending: dict[str, tuple[object, int]] = {}
+
+    async def run(self) -> None:
+        """Sample the node and probe its peers until cancelled."""
+        await asyncio.gather(self._repeat(self._sample, _SAMPLE_S), self._repeat(self._probe, _PROBE_S))
+
+    async def _repeat(self, step: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        while True:
+            try:
+                await step()
+            except Exception as error:  # a diagnosis must not stop the node
+                if self._has_changed("error", type(error), 1):
+                    log.exception("the state of this node cannot be logged")
+            await asyncio.sleep(interval_s)
+
+    async def _sample(self) -> None:
+        if (replica := self._host.replica) is not None:
+            self._log_leader(replica)
+        self._log_verdict(replica)
+
+    async def _probe(self) -> None:
+        """Raft does not tell a follower about the other followers, nor anybody why a peer is silent."""
+        host, peers = self._host, dict(self._host.formation.peers)
+        if host.replica is not None:
+            peers |= {member.node_id: member.address for member in host.replica.raft.configuration.members}
+            peers.pop(host.config.node.id, None)
+        for peer, result in (await host.formation.probe_each(peers)).items():
+            subject = f"peer {peer}"
+            if isinstance(result, Problem):
+                if self._has_changed(subject, result.step, _FAILED_PROBES):
+                    log.warning("peer %s", result.cause)
+            else:
+                was_unreachable = self._logged.get(subject)
+                if self._has_changed(subject, "", 1) and was_unreachable:
+                    log.warning("peer %s at %s responds again", peer, peers[peer])
+
+    def _has_changed(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
+        pending, count = self._pending.get(subject, (state, 0))
+        count = count + 1 if pending == state else 1
+        self._pending[subject] = state, count
+        if count < samples or self._logged.get(subject) == state:
+            return False
+        self._logged[subject] = state
+        return True
+
+    def _log_leader(self, replica: Replica) -> None:
+        raft, (old, old_term) = replica.raft, self._leader
+        if raft.leader and (raft.leader, raft.term) != self._leader:
+            log.info("new leader: %s in term %d", raft.leader, raft.term)
+        elif old and not raft.leader:
+            log.info("lost the leader: %s of term %d", old, old_term)
+        self._leader = raft.leader, raft.term
+        had_quorum = self._logged.get("quorum")
+        if not self._has_changed("quorum", bool(raft.leader), 1 if raft.leader else _STABLE_SAMPLES):
+            return
+        if not raft.leader:
+            what = "quorum lost" if had_quorum else "no quorum yet"
+            log.warning("%s: this node knows no leader among %s", what, ", ".join(raft.configuration.voters))
+        elif had_quorum is False:
+            log.warning("quorum reached: %s is the leader", raft.leader)
+
+    def _log_verdict(self, replica: Replica | None) -> None:
+        """Only the leader knows more than whether it serves. Counts and ages in a reason are no change."""
+        serves, reason, remedy = self._host.serving()
+        state: object
+        if not serves or replica is None:
+            level, verdict = WARNING if remedy else INFO, "DOWN on this node"
+            state = _NUMBER.sub("", reason), remedy
+        elif replica.leads:
+            now = status.verdict(replica, replica.archiving.archiver, status.protection_status(replica))
+            verdict, reason, remedy = now.verdict, now.reason, now.remedy
+            level = WARNING if any(problem.step != "starting" for problem in now.problems) else INFO
+            state = [(problem.step, problem.remedy) for problem in now.problems]
+        else:
+            level, verdict, reason = INFO, "serving", "the leader logs the verdict of the cluster"
+            state = verdict
+        if self._has_changed("verdict", state):
+            log.log(level, "%s: %s%s", verdict, reason, remedy and f"; remedy: {remedy}")
