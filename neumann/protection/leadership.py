@@ -66,6 +66,7 @@ class Leadership:
         self._is_requested = False
         self._steps: list[tuple[str, str]] = []
         """What remains to do after a backup: (step, backup id)."""
+        self._last_step = ""
         self._verified: tuple[str, float] | None = None
         """The last backup that this leader took and verified, and when it started, on the elapsed clock."""
         self._backup_started_s = 0.0
@@ -142,16 +143,16 @@ class Leadership:
 
     async def flush(self) -> None:
         """Before a shutdown: wait until the repository can restore what is committed, or a step fails. A
-        single node also takes an overdue backup, because it may never run for longer."""
+        single node also takes, verifies and expires an overdue backup, because it may never run for longer.
+        The caller limits the time."""
         through, self.stream.is_hurried = self.replica.raft.commit_index, True
-        is_alone, was_due = len(self.replica.raft.voters) == 1, False
+        is_alone, verified = len(self.replica.raft.voters) == 1, self._verified
         while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
             view = self._monitor.view
             if view is not None and self.stream.index >= through and not self.stream.garbage:
-                is_due = is_alone and 0 < self._node.config.backup.backup_every <= self._backup_age_s(view)
-                was_due |= is_due
+                is_due = self._verified is verified and self._is_overdue(view)  # one backup is enough
                 is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
-                is_busy = is_sealing or is_due or (was_due and self._steps)
+                is_busy = is_sealing or (is_alone and (is_due or self._steps))
                 if view.fault or not (is_busy or self._corruption(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
@@ -163,6 +164,14 @@ class Leadership:
         await self.stream.finish(through)
         if corruption := self._known_corruption():
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
+        elif self._steps and len(self.replica.raft.voters) == 1:
+            _log.warning(
+                "stopping before backup %s was verified and old ones expired; if this repeats, "
+                "keep the store open for longer, or run %s and %s",
+                self._steps[0][1],
+                admin_command("backup-verify", "--repo", self.location),
+                admin_command("expire", "--repo", self.location, "--confirm"),
+            )
 
     def _known_corruption(self) -> str:
         return self._corruption(self._monitor.view) if self._monitor.view is not None else ""
@@ -186,6 +195,7 @@ class Leadership:
                 attempts = 0
                 continue
             step, run = work
+            self._last_step = step
             self._is_requested &= step != "backup"
             try:
                 await run()
@@ -236,7 +246,9 @@ class Leadership:
         ):
             self._steps = [("expire", base.backup)]
             return "verify", lambda: self._verify(base.backup)
-        if is_needed or self._is_backup_due(view):
+        # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
+        is_expiry_next = self._steps and self._last_step != "expire"
+        if is_needed or (self._is_backup_due(view) and not is_expiry_next):
             return "backup", self._back_up
         if self._steps:
             return "expire", self._expire
@@ -290,12 +302,23 @@ class Leadership:
             0 < config.backup_log_bytes < view.findings.log_bytes
         )
 
+    def _is_overdue(self, view: View) -> bool:
+        """Whether a shutdown waits for a backup or its check. A new store with little log needs neither."""
+        config, findings = self._node.config.backup, view.findings
+        return self._is_backup_due(view) and (
+            bool(findings.base and findings.base.backup)
+            or config.backup_every <= self._backup_age_s(view)
+            or 0 < config.backup_log_bytes < findings.log_bytes
+        )
+
     def _lacks_only_a_check(self, view: View) -> bool:
-        """Whether the newest backup is recent but unverified, as after a restart in between."""
+        """Whether the newest backup is unverified, as after a restart in between. An old one gets one
+        attempt, or runs that only have time for a backup would never verify any."""
         base = view.findings.base
         if base is None or not base.backup or view.findings.last_check(base.backup) is not None:
             return False
-        return 0 <= (self._clock.wall_ns() - base.time_ns) / 1e9 < self._node.config.backup.backup_every
+        age_s = (self._clock.wall_ns() - base.time_ns) / 1e9
+        return not self._last_step or 0 <= age_s < self._node.config.backup.backup_every
 
     def _verified_ages_s(self, view: View) -> list[float]:
         """The age of the newest verified backup, by each clock that can tell. After a clock was wrong, the

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup import manage, verify
-from neumann.backup.check_records import read_checks
+from neumann.backup.check_records import read_checks, verified
 from neumann.format.status import Status
-from neumann.protection import leadership, monitor
+from neumann.protection import jobs, leadership, monitor
 from neumann.protection.listings import Listings
 from neumann.protection.service import Protection
 from tests.campaigns.protection.scenario import Scenario, new_key_file, simulate
@@ -356,6 +356,73 @@ async def test_a_node_that_never_runs_for_long_takes_an_overdue_backup_at_shutdo
     await host.boot()
     await host.stop()
     assert len(it.keys("manifest")) == len(read_checks(it.world.direct()[1])) == 2
+
+
+def record_expiries(monkeypatch):
+    expiries, run = [], jobs.Expire.run
+    monkeypatch.setattr(jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1])
+    return expiries
+
+
+async def restore_in_place(it):
+    """Stop the only node, and replace its disk by a restored one."""
+    [host], disk = it.world.hosts, SimDisk()
+    await host.stop()
+    it.world.restore(disk, host.config)
+    host.disk = disk
+    return host
+
+
+@BOTH
+@simulated
+async def test_short_runs_without_a_volume_verify_and_expire_their_backups(it, kind):
+    await it.start(kind, keep_snapshot_days=1, keep_full_days=1, keep_weekly_days=1)
+    it.world.link.latency_s = 0.001
+    first = it.keys("manifest")
+    for _ in range(5):
+        host, before = await restore_in_place(it), it.keys("manifest")
+        it.world.clock.skew_ns += 5 * DAY_S * 10**9
+        await host.boot()
+        while set(it.keys("manifest")) <= set(before):
+            await asyncio.sleep(0.01)
+    await host.stop()
+    repository = it.world.direct()[1]
+    assert verified(read_checks(repository)) == {key.split("/")[1]: True for key in it.keys("manifest")}
+    assert set(first).isdisjoint(it.keys("manifest"))
+
+
+@simulated
+async def test_an_old_backup_that_a_short_run_left_unverified_is_verified_before_the_next(it):
+    storage = await it.start()
+    [host], [check] = it.world.hosts, read_checks(it.world.direct()[1])
+    await host.stop()
+    del storage.objects[next(key for key in storage.objects if "/check/" in key)]
+    it.world.clock.skew_ns += 2 * DAY_S * 10**9
+    await host.boot()
+    await asyncio.sleep(20)
+    newer, older = read_checks(it.world.direct()[1])
+    assert older.backup == check.backup != newer.backup
+
+
+@simulated
+async def test_backups_that_are_always_due_do_not_starve_expiry(it, monkeypatch):
+    await it.start()
+    expiries, [host] = record_expiries(monkeypatch), it.world.hosts
+    host.process.run(host.node.take_config, replace(host.config, backup=replace(it.world.backup, backup_every=0.1)))
+    for _ in range(30):
+        await it.world.write()
+        await asyncio.sleep(1)
+    assert len(expiries) >= len(it.keys("manifest")) - 2 >= 2
+
+
+@simulated
+async def test_an_expiry_that_keeps_failing_does_not_starve_backups(it):
+    storage = await it.start(backup_every=60.0)
+    storage.objects["records/condemned/corrupt.json"] = b"corrupt"
+    for _ in range(30):
+        await it.world.write()
+        await asyncio.sleep(10)
+    assert await it.steps() == {"expire"} and len(it.keys("manifest")) >= 4
 
 
 @simulated
