@@ -44,6 +44,7 @@ _SNAPSHOT_TIMEOUT_S = 3600.0
 _ARCHIVER_FAILURES_MAX = 3
 _AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
 _CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
+_USES_PARENT = "a restore depends on the files of the earlier timeline"
 _WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
 
 
@@ -162,7 +163,9 @@ class Leadership:
         if self.replica.state.archiving.through <= self._history.base.index:
             await self.upload("", names.history_name(self._history.timeline))
         await self.stream.finish(through)
-        if corruption := self._known_corruption():
+        if (view := self._monitor.view) is not None and view.findings.uses_parent:
+            _log.warning("stopping before the first backup since the restore: %s", _USES_PARENT)
+        elif corruption := self._known_corruption():
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
         elif self._steps and len(self.replica.raft.voters) == 1:
             _log.warning(
@@ -416,8 +419,9 @@ class Leadership:
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
         errors = (self._failures.error(step) for step in ("upload", "probe"))
+        fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
         is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(
-            problem.step in ("restore", "second-writer") for problem in problems
+            problem.step in fatal for problem in problems
         )
         base = view.findings.base if view is not None else None
         window = None
@@ -470,7 +474,10 @@ class Leadership:
             yield Problem("probe", f"{self.location} does not respond", _CHECK_STORAGE)
         if view is None:
             return
-        if corruption := self._corruption(view):
+        if view.findings.uses_parent:
+            cause = f"there is no backup since the restore yet, so {_USES_PARENT}"
+            yield Problem("restore", cause, _AUTOMATIC)
+        elif corruption := self._corruption(view):
             yield Problem("restore", f"the latest state cannot be restored: {corruption}", _AUTOMATIC)
         if (conflict := self._monitor.conflict) is not None:
             yield conflict

@@ -55,6 +55,7 @@ class Findings:
     checks        the newest checks of this timeline's backups by record name, newest first
     others        names that show other timelines, if one may compete for `latest`
     activity      the newest log file of each of them
+    uses_parent   the timeline has had no backup since its restore, and its ancestors have files here
     is_complete   False if there were too many unknown segments for one probe
     read_files    how many log files this leader's probes had to read
     """
@@ -67,6 +68,7 @@ class Findings:
     checks: dict[str, Check] = field(default_factory=dict)
     others: frozenset[str] = frozenset()
     activity: frozenset[str] = frozenset()
+    uses_parent: bool = False
     is_complete: bool = True
     read_files: int = 0
     cache: dict[str, list[Any]] = field(default_factory=dict)
@@ -97,7 +99,7 @@ def probe(
     log_files.ensure_history(repository.backend, history)
     repository.backend.probe(repair=True)
     record = f"seals-{history.timeline}"
-    before = before or Findings(cache=repository.read_cache(LOG, record).get("files", {}))
+    before = before or Findings(uses_parent=True, cache=repository.read_cache(LOG, record).get("files", {}))
     known = {
         name: [one.entry.size, one.entry.version, *one.last.end, one.last.time_ns]
         for name, one in uploaded.items()
@@ -111,6 +113,10 @@ def probe(
     listed = run.list_log()
     run.read_log(listed)
     run.find_others(listed, [names.snapshot_name(*one) for one in backups if one[0] >= highest])
+    if before.uses_parent and run.findings.base is None and not run.findings.checks:
+        parent = history.records[-1].parent
+        has_older = any(one[0] < history.base.index for one in backups)
+        run.findings.uses_parent = has_older or parent in map(names.parse_history, listed)
     if run.findings.unsaved > _UNSAVED_MAX:
         repository.write_record(LOG, record, {"files": run.findings.cache})
         run.findings.unsaved = 0

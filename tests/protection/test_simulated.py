@@ -425,6 +425,32 @@ async def test_an_expiry_that_keeps_failing_does_not_starve_backups(it):
     assert await it.steps() == {"expire"} and len(it.keys("manifest")) >= 4
 
 
+@pytest.mark.parametrize("loss", ["", "the parent", "the first backup"])
+@simulated
+async def test_a_restored_cluster_without_a_backup_is_broken_only_after_a_loss(it, loss):
+    storage = await it.start()
+    await it.segments(1)
+    host = await restore_in_place(it)
+    before = set(storage.objects)
+    if loss == "the parent":
+        storage.objects.clear()
+    if loss != "the first backup":
+        storage.fail("put", "snapshots/*", times=1000)
+    await host.boot()
+    await asyncio.sleep(20)
+    if loss == "the first backup":
+        storage.fail("put", "snapshots/*", times=1000)
+        for key in set(it.keys("manifest")) - before:
+            del storage.objects[key]
+    status = await it.ask()
+    assert status.verdict == "DEGRADED" and "restore" in await it.steps()
+    assert status.protection.broken == bool(loss) and status.protection.window is None
+    if not loss:
+        await it.world.write()
+        await asyncio.sleep(2)
+        assert it.is_uploaded()
+
+
 @simulated
 async def test_a_large_log_triggers_a_backup(it):
     await it.start(backup_log_bytes=3000)
