@@ -17,6 +17,8 @@ _LABELS = {
     "verify": "backup-verify",
 }
 """The values of the label `verb` in neumann_backup_failures_total: the commands that do the same work."""
+ACCESS_STEPS = ("upload", "probe")
+"""They fail when the repository is unusable, and other steps then fail for the same reason."""
 _TOLERATED = {"upload": 2, "probe": 0}
 
 
@@ -25,6 +27,10 @@ class Failure(NamedTuple):
 
     error: NeumannError
     attempts: int
+
+    def is_like(self, other: Failure) -> bool:
+        """Whether one remedy ends both."""
+        return (self.error.code, self.error.remedy) == (other.error.code, other.error.remedy)
 
 
 class Failures:
@@ -51,12 +57,10 @@ class Failures:
         if (failure := self.steps.pop(step, None)) is None:
             return
         _log.warning("%s works again after %d failed attempts", step, failure.attempts)
-        if was_failing and step in ("upload", "probe"):
+        if was_failing and step in ACCESS_STEPS:
             self.recoveries += 1
             # The status must not repeat a remedy that the operator has just followed.
-            self.steps = {
-                other: one for other, one in self.steps.items() if one.error.message != failure.error.message
-            }
+            self.steps = {other: one for other, one in self.steps.items() if not one.is_like(failure)}
 
     def is_failing(self, step: str) -> bool:
         """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""

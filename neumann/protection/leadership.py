@@ -24,7 +24,7 @@ from neumann.format.status import Problem, ProtectionStatus, RestorableWindow, S
 from neumann.node import status
 from neumann.node.node import Node
 from neumann.protection import jobs, log_files
-from neumann.protection.failures import Failures
+from neumann.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.protection.hedging import Calls
 from neumann.protection.monitor import Monitor, View, wait_for
 from neumann.protection.stream import POLL_S, Stream
@@ -418,7 +418,7 @@ class Leadership:
         stream, view = self.stream, self._monitor.view
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
-        errors = (self._failures.error(step) for step in ("upload", "probe"))
+        errors = (self._failures.error(step) for step in ACCESS_STEPS)
         fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
         is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(
             problem.step in fatal for problem in problems
@@ -452,12 +452,16 @@ class Leadership:
         failures, lag_s = self._failures, self.stream.lag_s
         if view is not None and view.fault is not None:
             yield view.fault
-        messages = {view.fault.cause} if view is not None and view.fault is not None else set()
+        is_foreign = view is not None and view.fault is not None and view.fault.step == "second-writer"
+        causes: list[Failure] = []
         failing = [step for step in failures.steps if failures.is_failing(step)]
-        for step in sorted(failing, key=lambda step: step != "upload"):
-            if (error := failures.steps[step].error).message not in messages:
-                messages.add(error.message)
-                yield Problem(step, f"{step} fails: {error.message}", error.remedy or _CHECK_STORAGE)
+        for step in sorted(failing, key=lambda step: (step != "upload", step != "probe")):
+            failure, error = failures.steps[step], failures.steps[step].error
+            if (is_foreign and isinstance(error, WrongHistory)) or any(map(failure.is_like, causes)):
+                continue
+            if step in ACCESS_STEPS:
+                causes.append(failure)
+            yield Problem(step, f"{step} fails: {error.message}", error.remedy or _CHECK_STORAGE)
         archiver = self.replica.archiving.archiver.status
         if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
             yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", _CHECK_STORAGE)
