@@ -360,7 +360,9 @@ async def test_a_node_that_never_runs_for_long_takes_an_overdue_backup_at_shutdo
 
 def record_expiries(monkeypatch):
     expiries, run = [], jobs.Expire.run
-    monkeypatch.setattr(jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1])
+    monkeypatch.setattr(
+        jobs.Expire, "run", lambda *arguments: expiries.append(run(*arguments)) or expiries[-1]
+    )
     return expiries
 
 
@@ -408,7 +410,9 @@ async def test_an_old_backup_that_a_short_run_left_unverified_is_verified_before
 async def test_backups_that_are_always_due_do_not_starve_expiry(it, monkeypatch):
     await it.start()
     expiries, [host] = record_expiries(monkeypatch), it.world.hosts
-    host.process.run(host.node.take_config, replace(host.config, backup=replace(it.world.backup, backup_every=0.1)))
+    host.process.run(
+        host.node.take_config, replace(host.config, backup=replace(it.world.backup, backup_every=0.1))
+    )
     for _ in range(30):
         await it.world.write()
         await asyncio.sleep(1)
