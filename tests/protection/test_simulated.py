@@ -422,7 +422,7 @@ async def test_backups_that_are_always_due_do_not_starve_expiry(it, monkeypatch)
 @simulated
 async def test_an_expiry_that_keeps_failing_does_not_starve_backups(it):
     storage = await it.start(backup_every=60.0)
-    storage.objects["records/condemned/corrupt.json"] = b"corrupt"
+    storage.fail("list", "records/pin*", times=1000)
     for _ in range(30):
         await it.world.write()
         await asyncio.sleep(10)
@@ -446,6 +446,7 @@ async def test_a_restored_cluster_without_a_backup_is_broken_only_after_a_loss(i
         storage.fail("put", "snapshots/*", times=1000)
         for key in set(it.keys("manifest")) - before:
             del storage.objects[key]
+        await asyncio.sleep(4)  # the last probe is too old for a status then
     status = await it.ask()
     assert status.verdict == "DEGRADED" and "restore" in await it.steps()
     assert status.protection.broken == bool(loss) and status.protection.window is None
