@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.support.pages import DOCS, blocks
 
 EXECUTED = {
+    "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
     "guides/frameworks.md": {"python"},  # tests/test_contrib.py

@@ -39,6 +39,7 @@ db = neumann.open(
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    """Closes the store here: uvicorn ends a worker by raising SIGTERM again, so atexit does not run."""
     async with db:
         yield
 
@@ -63,7 +64,8 @@ async def carts() -> dict[str, list[str]]:
 
 
 @app.get("/ready")
-async def ready() -> dict[str, str | None]:
+async def ready() -> JSONResponse:
     await db.ready(wait_s=1)
     status = await db.status()
-    return {"verdict": status.verdict, "leader": status.leader}
+    code = 503 if status.verdict == "DOWN" else 200
+    return JSONResponse({"verdict": status.verdict, "leader": status.leader}, code)

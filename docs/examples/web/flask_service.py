@@ -13,7 +13,7 @@ from flask import Flask
 
 import neumann.sync
 
-# With --preload this runs once, and the workers inherit the store. It is closed when the program ends.
+# With --preload this runs once, and the workers inherit the store. gunicorn's exit closes it.
 db = neumann.sync.open(os.environ["DATA_DIR"], protect=os.environ["BACKUPS"], restore_if_missing=True)
 app = Flask(__name__)
 
@@ -35,5 +35,6 @@ def carts() -> dict[str, list[str]]:
 
 
 @app.get("/ready")
-def ready() -> dict[str, str]:
-    return {"verdict": db.status().verdict}
+def ready() -> tuple[dict[str, str], int]:
+    verdict = db.status().verdict
+    return {"verdict": verdict}, 503 if verdict == "DOWN" else 200

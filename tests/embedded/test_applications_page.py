@@ -1,0 +1,69 @@
+"""Each program of docs/guides/applications.md, under the command that its first line names."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+
+import pytest
+
+import neumann.sync
+from tests.embedded.test_web_examples import Instance
+from tests.support.apps import until
+from tests.support.cluster import must
+from tests.support.pages import DOCS, blocks
+
+BLOCKS = {block.section: block.text for block in blocks(DOCS / "guides/applications.md")}
+SERVERS = {
+    "FastAPI": "--port {port}",
+    "Flask": "--bind 127.0.0.1:{port}",
+    "Django": "--bind 127.0.0.1:{port}",
+}
+JOB = "A container without a volume"
+DJANGO_PROJECT = """
+from pathlib import Path
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+
+settings.configure(BASE_DIR=Path(__file__).parent, ROOT_URLCONF="urls", ALLOWED_HOSTS=["127.0.0.1"])
+application = get_wsgi_application()
+"""
+
+
+def install(section, directory):
+    """Write the section's file, and return its command."""
+    name, command = BLOCKS[section].splitlines()[0].removeprefix("# ").split(": ")
+    (directory / name).write_text(BLOCKS[section])
+    return command
+
+
+def test_every_section_has_a_test():
+    assert set(BLOCKS) == {*SERVERS, JOB, "pytest"}
+
+
+@pytest.mark.parametrize("section", SERVERS)
+def test_a_web_application(section, tmp_path):
+    (tmp_path / "wsgi.py").write_text(DJANGO_PROJECT)
+    command = f"{install(section, tmp_path)} {SERVERS[section]}"
+    with Instance(tmp_path / "data", command, {"HOME": str(tmp_path)}) as app:
+        app.start()
+        first = until(lambda: app.request("POST", "/visits"), "it responds", 120)
+        assert [app.request("POST", "/visits") for _ in range(5)] == [first + n for n in range(1, 6)]
+        app.stop()
+        app.wait()
+    with neumann.sync.open(app.data) as db:
+        assert db.get("counters", "visits").value == first + 5
+
+
+def test_a_job_continues_without_its_directory(tmp_path):
+    _, script = install(JOB, tmp_path).split()
+    for run in "12":
+        output = must(["env", "-C", tmp_path, f"BACKUPS={tmp_path}/backups", sys.executable, script])
+        assert output.strip() == run
+        shutil.rmtree(tmp_path / "data")
+
+
+def test_the_fixture(tmp_path):
+    command = install("pytest", tmp_path)
+    environ = ["PYTEST_DISABLE_PLUGIN_AUTOLOAD=1", f"PYTEST_ADDOPTS=--basetemp={tmp_path}/temp"]
+    must(["env", "-C", tmp_path, *environ, sys.executable, "-m", command])
