@@ -34,7 +34,7 @@ DATA, SETTINGS, numbers = sys.argv[1], json.loads(sys.argv[2]), itertools.count(
 OTHER = '''
 import json, sys, neumann.sync
 try:
-    db = neumann.sync.open(sys.argv[1], **json.loads(sys.argv[2]))
+    db = neumann.sync.open(sys.argv[1], **json.loads(sys.argv[2])).__enter__()
 except neumann.NeumannError:
     sys.exit(3)
 db.put("t", "other", 1)
@@ -98,6 +98,8 @@ write(db)
         """
 resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
 handles = [store() for _ in range(150)]
+for handle in handles:
+    handle.get("t", "key")
 write(handles[-1])
 """,
     ),
