@@ -208,6 +208,7 @@ def test_every_store_accepts_the_same_arguments(store):
 
 LIKE_MACOS = """
 import os, socket, time
+os.process_cpu_count = os.cpu_count  # as Python 3.13 defines it without sched_getaffinity
 for module, names in (
     (os, "fdatasync posix_fallocate posix_fadvise sched_getaffinity sched_setscheduler SCHED_IDLE O_PATH"),
     (socket, "TCP_USER_TIMEOUT TCP_KEEPIDLE SO_PEERCRED"),

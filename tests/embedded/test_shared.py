@@ -295,6 +295,7 @@ def test_threads_open_one_directory_at_the_same_time(tmp_path):
 
 LIKE_WINDOWS = """
 import asyncio, os, socket, ssl, subprocess, sys, sysconfig, time, uuid
+asyncio.new_event_loop().close()  # 3.14 chooses the kind of loop at the first one
 sys.platform = "win32"
 sys.modules.update(dict.fromkeys(("fcntl", "resource", "uvloop", "pwd", "grp")))
 del os.register_at_fork, os.fork, os.O_NOFOLLOW, os.O_CLOEXEC, time.clock_gettime_ns, time.CLOCK_MONOTONIC
