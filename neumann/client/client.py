@@ -119,6 +119,9 @@ class Client(Store):
             if urgent := self._urgent.pop(contact, None):
                 urgent.close()
 
+    def _check_open(self) -> None:
+        """Raise if a request must not be retried because of `close`. A client connects again instead."""
+
     def _here(self) -> Contact:
         """The contact of the running event loop."""
         loop = asyncio.get_running_loop()
@@ -316,8 +319,11 @@ class Client(Store):
         look for the leader again and double that timeout, because the leader may only be slow."""
         while True:
             link = None
+            self._check_open()
             try:
                 async with asyncio.timeout_at(deadline) as limit:
+                    if method == "status" and (report := await contact.status_without_leader()):
+                        return report
                     link = await contact.link()
                     limit.reschedule(min(deadline, contact.loop.time() + attempt_s))
                     if method.startswith("admin.") and not link.leads:  # only the leader accepts admin.*

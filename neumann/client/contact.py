@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -107,6 +107,18 @@ class Contact:
                 self._search_s = self.loop.time() + _SEARCH_S
             return self._link
 
+    async def status_without_leader(self) -> Any:
+        """The status of the first node that responds, if none knows a leader. None if one does."""
+        try:
+            await self.link()
+        except Unavailable:
+            for address in list(self._cluster.addresses):
+                if hello := await self._hello(address, [], must_serve=False):
+                    with closing(hello[0]) as link:
+                        return await link.call("status", ())
+            raise
+        return None
+
     async def _look_for_leader(self) -> None:
         with suppress(NeumannError):
             link = await self._find()
@@ -170,7 +182,9 @@ class Contact:
             self._cluster.addresses.append(leader)
         return referred[0]
 
-    async def _hello(self, address: str, reasons: list[str]) -> tuple[Link, dict[str, Any]] | None:
+    async def _hello(
+        self, address: str, reasons: list[str], *, must_serve: bool = True
+    ) -> tuple[Link, dict[str, Any]] | None:
         cluster, link = self._cluster, Link()
         context = cluster.credentials.context
         try:
@@ -182,6 +196,8 @@ class Contact:
                     await self.loop.create_connection(lambda: link, *split_address(address), ssl=context)
                 response: dict[str, Any] = await link.call("hello", cluster.greeting())
         except BaseException as error:
+            if not must_serve and isinstance(error, Unavailable) and link.transport is not None:
+                return link, {}
             link.close()
             if isinstance(error, OSError | TimeoutError | Unavailable | OutcomeUnknown):
                 text = error.message if isinstance(error, NeumannError) else str(error) or "no response"

@@ -88,6 +88,9 @@ class SharedStore(Client):
         if failure is not None:
             raise failure
 
+    def _check_open(self) -> None:
+        self._attached()
+
     def _here(self) -> Contact:
         failure = self._attached().failure
         if failure is not None:
