@@ -112,8 +112,14 @@ class Prefetcher:
             self._drop_first()
 
     def _begin(self, work: Callable[[Files, str], T], path: str) -> Future[T]:
-        if self._threads is None:
-            from concurrent.futures import ThreadPoolExecutor  # a local restore has one job, and no thread
+        from concurrent import futures  # a local restore has one job, and no thread
 
-            self._threads = ThreadPoolExecutor(self._jobs, thread_name_prefix="fetch")
-        return self._threads.submit(work, self._files, path)
+        with contextlib.suppress(RuntimeError):  # executors refuse work once the main thread has returned
+            self._threads = self._threads or futures.ThreadPoolExecutor(self._jobs, "fetch")
+            return self._threads.submit(work, self._files, path)
+        result: Future[T] = futures.Future()
+        try:
+            result.set_result(work(self._files, path))
+        except Exception as error:
+            result.set_exception(error)
+        return result
