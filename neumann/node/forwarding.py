@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from neumann.env.wait import wait_until
-from neumann.errors import BackPressure, NeumannError, NotLeader, OutcomeUnknown, Unavailable
+from neumann.errors import BackPressure, DiskFull, NeumannError, NotLeader, OutcomeUnknown, Unavailable
 from neumann.node.host import Host
 from neumann.replica.ranges import RangedCommand
 from neumann.replica.replica import Replica
@@ -70,6 +70,8 @@ class LeaderCalls:
                         if error.code != "unavailable":
                             raise
                         refused = error
+            elif (full := replica.space.refusal) and len(replica.raft.configuration.members) == 1:
+                raise DiskFull(full.message, remedy=full.remedy)  # no other node can lead
             if loop.time() >= deadline_s:
                 if refused is not None:
                     raise refused

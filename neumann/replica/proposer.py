@@ -185,12 +185,12 @@ class Proposer:
         if self._queue or self._specials:
             self._schedule()
 
-    def lost_leadership(self, error: NeumannError) -> None:
+    def lost_leadership(self, error: NeumannError, cause: str) -> None:
         """The outcome of framed commands is unknown now. Commands in the queue are refused with `error`."""
         self._outstanding.clear()
         waiting, self.pending = self.pending, {}
         unknown = OutcomeUnknown(
-            "the leader changed before this write was acknowledged",
+            f"this write was not acknowledged: {cause}",
             remedy="read the row to see whether it took effect",
         )
         for entry in waiting.values():
@@ -208,7 +208,7 @@ class Proposer:
     def stop(self, error: NeumannError) -> None:
         """The replica stops. Refuse all queued and later commands with this error."""
         self._ended = error
-        self.lost_leadership(error)
+        self.lost_leadership(error, error.message)
 
     # --- framing ---------------------------------------------------------------------------------
 

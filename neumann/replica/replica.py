@@ -162,7 +162,7 @@ class Replica(Context):
         try:
             while not self.has_ended and (ready := self.raft.ready()) is not None:
                 self._handle_ready(ready)
-        except Exception as error:
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
             self.fail(error)
             raise
         finally:
@@ -320,7 +320,8 @@ class Replica(Context):
         """The node reports the first failure."""
         if self.failure is not None or self.has_ended:
             return
-        text = f"the node stops: {error}"
+        cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
+        text = f"the node stops: {cause}"
         self.failure = error if isinstance(error, NeumannError) else StorageFailed(text)
         log.error("%s", text)
         self._halt(Unavailable(text, remedy="see the node's log"))
@@ -393,7 +394,8 @@ class Replica(Context):
         if self._was_leader and not leads:
             log.info("no longer leader: term is %d now", self.raft.term)
             self.proposer.lost_leadership(
-                NotLeader("this node is not the leader any more", remedy="try again")
+                NotLeader("this node is not the leader any more", remedy="try again"),
+                f"this node stopped leading: {self.raft.step_down_reason}",
             )
         self._was_leader = leads
         if self.raft.leader != self._last_leader:
