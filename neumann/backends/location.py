@@ -7,6 +7,7 @@ import posixpath
 import re
 from typing import NamedTuple
 
+from neumann.env.owner import absolute_path
 from neumann.errors import BadInput
 
 SCHEMES = {"s3": "neumann.backends.s3"}
@@ -69,7 +70,7 @@ def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
         text = os.path.expanduser(text)
         if text.startswith("~"):
             raise BadInput(f"{given}: there is no such home directory", remedy="use an absolute path")
-        text = os.path.abspath(text)
+        text = absolute_path(text)
     return normalize(text, what)
 
 

@@ -18,14 +18,17 @@ PathLike = str | os.PathLike[str]
 def path_text(path: PathLike) -> str:
     """BadInput for anything but a path that is not empty."""
     text = os.fsdecode(path) if isinstance(path, os.PathLike) else path
-    if not isinstance(text, str) or not text:
+    if not isinstance(text, str) or not text or "\0" in text:
         raise BadInput(f"invalid path {path!r:.80}")
     return text
 
 
 def absolute_path(path: PathLike) -> str:
     """From the working directory, with `~` expanded."""
-    return os.path.abspath(os.path.expanduser(path_text(path)))
+    try:
+        return os.path.abspath(os.path.expanduser(path_text(path)))
+    except OSError as error:
+        raise BadInput(f"{path}: no working directory: {error}", remedy="pass an absolute path") from error
 
 
 def check_links(

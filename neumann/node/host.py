@@ -11,6 +11,7 @@ opens it again.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from collections.abc import Callable
 from dataclasses import astuple, replace
@@ -155,6 +156,11 @@ class Host:
             what = f"{self.paths.root} is not a directory: it is below a file, or is one, or links to nothing"
             raise RefusedByState(what, remedy="name a directory as data_dir") from error
         except OSError as error:
+            if error.errno == errno.EROFS:
+                raise RefusedByState(
+                    f"{self.paths.root} is on a read-only file system",
+                    remedy="mount it writable, or name another directory",
+                ) from error
             if not is_full(error):
                 raise
             raise DiskFull(
