@@ -77,7 +77,7 @@ def test_a_restore_that_did_not_begin(
 def test_a_swap_that_has_begun(admin: Admin, data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_one_of_two(data)
     with monkeypatch.context() as patch:
-        interrupt(patch, renames, "_place", before=True)
+        interrupt(patch, renames, "_move_new_state", before=True)
         ended = admin("rejoin", "--data-dir", data, "--yes")
     assert ended.code == 1
     assert "is being replaced; start the node: it finishes that first" in ended.err

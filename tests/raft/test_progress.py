@@ -91,12 +91,12 @@ def test_a_configuration_that_cannot_be_read_changes_nothing() -> None:
 def test_reads_share_the_next_round_and_wait_while_two_are_out() -> None:
     reads = Reads()
     for token in (1, 2):
-        reads.ask(token)
+        reads.add(token)
     assert reads.want_round()
     reads.begin(5, 100)
-    reads.ask(3)
+    reads.add(3)
     reads.begin(6, 101)
-    reads.ask(4)
+    reads.add(4)
     assert not reads.want_round()
     assert reads.confirm(4) == []
     assert reads.confirm(5) == [(1, 100), (2, 100)]

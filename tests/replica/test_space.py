@@ -36,7 +36,8 @@ async def test_writes_wait_for_space_on_a_majority(tmp_path: Path) -> None:
         _say(first, 999)
         await until(lambda: replica.peers.states[first.config.node.id].status.free_bytes == 999, "it is told")
         await write_rows(leading, range(5))
-        word, why, _ = verdict(replica, None)
+        status = verdict(replica, None)
+        word, why = status.verdict, status.reason
         assert word == "DEGRADED" and f"too little disk space on {first.config.node.id}" in why
         assert "tolerates the loss of 0 of 3 nodes" in why, (
             "it said SAFE, and the next loss stopped all writes"
@@ -59,13 +60,13 @@ async def test_a_voter_that_takes_nothing_is_none_to_count_on(tmp_path: Path) ->
         follower = next(one.node for one in running if one.node is not leading)
         replica = leading.replica
         assert replica is not None and follower.replica is not None
-        await until(lambda: verdict(replica, None)[0] == "SAFE", "all is well")
+        await until(lambda: verdict(replica, None).verdict == "SAFE", "all is well")
         room = threading.Event()
         follower.replica.io_threads.wal.submit(room.wait, lambda *_: None)
         try:
             await write_rows(leading, range(5))
-            await until(lambda: "cannot keep up" in verdict(replica, None)[1], "it is missed")
-            assert "tolerates the loss of 0 of 3 nodes" in verdict(replica, None)[1]
+            await until(lambda: "cannot keep up" in verdict(replica, None).reason, "it is missed")
+            assert "tolerates the loss of 0 of 3 nodes" in verdict(replica, None).reason
         finally:
             room.set()
-        await until(lambda: verdict(replica, None)[0] == "SAFE", "it has caught up")
+        await until(lambda: verdict(replica, None).verdict == "SAFE", "it has caught up")
