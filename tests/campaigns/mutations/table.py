@@ -278,8 +278,8 @@ MUTATIONS = (
         "a lease counts from the response to a renewal",
         LOCKS,
         "Lock._renew",
-        "sent_s + self._ttl",
-        "loop.time() + self._ttl",
+        "self._extend(sent_s)",
+        "self._extend(loop.time())",
         tests=(LOCK_TESTS + "test_a_lease_counts_from_the_request",),
     ),
     Mutation(
