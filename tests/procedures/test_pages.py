@@ -17,6 +17,7 @@ EXECUTED = {
     "guides/python.md": {"python"},  # test_python.py
     "start.md": {"console", "toml"},  # test_tutorial.py
     "guides/deploy.md": {"console", "sh", "toml"},  # test_{deploy,runbook}_page.py, scripts/compose-test
+    "guides/kubernetes.md": {"sh"},  # tests/campaigns/kubernetes
     "guides/upgrade.md": {"console"},  # test_runbook_page.py
 }
 

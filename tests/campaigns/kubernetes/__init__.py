@@ -1,0 +1,1 @@
+"""deploy/kubernetes and its guide, on an emulated StatefulSet."""

@@ -1,0 +1,254 @@
+"""The part of Kubernetes that the guide uses: `kubectl`, a StatefulSet, a Job, and pods as real processes.
+
+A pod has its own network, mount and process namespaces, a read-only root, and a new address at each start.
+Its name resolves a while later. Use it inside a world (faults/world.py), from one thread.
+"""
+
+from __future__ import annotations
+
+import copy
+import http.client
+import itertools
+import os
+import re
+import shlex
+import shutil
+import signal
+import ssl
+import subprocess
+import time
+from pathlib import Path
+
+import yaml
+
+import neumann
+from tests.campaigns.faults.world import Network, must
+from tests.support.cluster import BIN
+
+DNS_DELAY_S = 2.0
+LIMIT_S = 240.0
+JOB = "restore"
+
+
+class Pod:
+    def __init__(self, name, template, address, user, environ, process):
+        self.name, self.template, self.address = name, template, address
+        self.user, self.environ, self.process = user, environ, process
+        self.started_at = time.time()
+
+    @property
+    def pid(self):
+        """Of the container's process 1."""
+        return int(Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text())
+
+    def is_ready(self):
+        probe = self.template["spec"]["containers"][0]["readinessProbe"]
+        context, request = ssl._create_unverified_context(), probe["httpGet"]  # as kubelet does
+        assert request["scheme"] == "HTTPS"
+        connection = http.client.HTTPSConnection(
+            self.address, request["port"], timeout=probe["timeoutSeconds"], context=context
+        )
+        try:
+            connection.request("GET", request["path"])
+            return connection.getresponse().status == 200
+        except OSError:
+            return False
+        finally:
+            connection.close()
+
+
+class Kubernetes:
+    """`work` is the operator's copy of deploy/kubernetes. The logs of the pods are in `root`."""
+
+    def __init__(self, root, work):
+        self.root, self.work = root, work
+        self.network = Network([*(f"neumann-{n}" for n in range(5)), JOB])  # fails outside a world
+        self.pods, self.secrets, self.objects = {}, {}, {}
+        self.replicas, self.job, self._terminating = 0, None, ""
+        self._addresses = (f"10.78.0.{n}" for n in itertools.count(10))
+        self._resolved = None
+        # These mounts are private to the world, so the machine's own /etc and /var/lib do not change.
+        for name in ("upper", "work", "neumann"):
+            os.mkdir(f"/run/{name}")
+        must(
+            "mount",
+            "-t",
+            "overlay",
+            "etc",
+            "-o",
+            "lowerdir=/etc,upperdir=/run/upper,workdir=/run/work",
+            "/etc",
+        )
+        must("mount", "-t", "tmpfs", "lib", "/var/lib")
+        for directory in ("/etc/neumann", "/var/lib/neumann"):
+            os.makedirs(directory, exist_ok=True)
+        Path("/etc/resolv.conf").unlink(missing_ok=True)
+        self._publish_names()
+
+    # --- kubelet and DNS -------------------------------------------------------------------------
+
+    def _publish_names(self):
+        late = time.time() - DNS_DELAY_S
+        known = [
+            f"{p.address} {p.name}.neumann.neumann.svc\n" for p in self.pods.values() if p.started_at < late
+        ]
+        if known != self._resolved:
+            self._resolved = known
+            Path("/etc/hosts.new").write_text("".join(["127.0.0.1 localhost\n", *known]))
+            os.replace("/etc/hosts.new", "/etc/hosts")
+
+    def _volume(self, pod, source, group):
+        if claim := source.get("persistentVolumeClaim"):
+            path = self.root / claim["claimName"]
+            (path / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
+        else:
+            path = self.root / f"{pod}-{source['name']}"
+            shutil.rmtree(path, ignore_errors=True)
+            path.mkdir()
+            secret = source.get("secret", {})
+            files = self.secrets[secret["secretName"]] if secret else source.get("files", {})
+            for name, data in files.items():
+                (path / name).write_bytes(data)
+                (path / name).chmod(secret.get("defaultMode", 0o644))
+                os.chown(path / name, 0, group)
+        os.chown(path, 0, group)
+        path.chmod(0o2755 if "secret" in source or "configMap" in source else 0o2775)
+        return path
+
+    def _start(self, name, template, claims=()):
+        spec = template["spec"]
+        (container,), security = spec["containers"], spec["securityContext"]
+        environ = {"PATH": f"{BIN}:/usr/bin:/bin:/usr/sbin", "HOME": "/var/lib/neumann"}
+        for source in container["envFrom"]:
+            environ |= self.secrets[source["secretRef"]["name"]]
+
+        def expand(text):
+            return re.sub(r"\$\((\w+)\)", lambda match: environ.get(match[1], match[0]), text)
+
+        for variable in container["env"]:
+            field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+            environ[variable["name"]] = {"metadata.name": name}[field] if field else expand(variable["value"])
+        volumes = {v["name"]: self._volume(name, v, security["fsGroup"]) for v in (*spec["volumes"], *claims)}
+        steps = [f"mount --bind {volumes[m['name']]} {m['mountPath']}" for m in container["volumeMounts"]]
+        assert container["securityContext"]["readOnlyRootFilesystem"]
+        steps += [f"mount -o remount,bind,ro {path}" for path in ("/", "/tmp") if os.path.ismount(path)]
+        user = ["setpriv", f"--reuid={security['runAsUser']}", f"--regid={security['runAsGroup']}"]
+        user += [f"--groups={security['fsGroup']}", "--no-new-privs", "--pdeathsig=KILL"]
+        if subprocess.run([*user, "test", "-r", neumann.__file__]).returncode:  # a checkout in a private home
+            user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+        steps += ["cd /var/lib/neumann", f"exec {shlex.join([*user, *map(expand, container['args'])])}"]
+        address = next(self._addresses)
+        must("ip", "-n", name, "address", "flush", "dev", "eth0")
+        must("ip", "-n", name, "address", "add", f"{address}/24", "dev", "eth0")
+        command = [*self.network.launcher(name), "unshare", "--mount", "--pid", "--fork", "--kill-child"]
+        with open(self.root / f"{name}.log", "ab") as log:
+            process = subprocess.Popen(
+                [*command, "sh", "-ec", "\n".join(steps)], env=environ, stdout=log, stderr=log
+            )
+        return Pod(name, template, address, user, environ, process)
+
+    def stop(self, names, *, is_graceful=True):
+        pods = [self.pods.pop(name) for name in names]
+        for pod in pods:
+            os.kill(pod.pid, signal.SIGTERM if is_graceful else signal.SIGKILL)
+        for pod in pods:
+            code = pod.process.wait(pod.template["spec"]["terminationGracePeriodSeconds"])
+            assert code == 0 or not is_graceful, f"{pod.name} stopped with {code}"
+        self._publish_names()
+
+    # --- the controller --------------------------------------------------------------------------
+
+    def reconcile(self):
+        """One step of a StatefulSet with parallel pod management. True if the rollout is complete."""
+        spec = self.objects["StatefulSet"]["spec"]
+        assert spec["podManagementPolicy"] == "Parallel"
+        wanted = [f"neumann-{n}" for n in range(self.replicas)]
+        assert not [p.name for p in self.pods.values() if p.process.poll() is not None], "a pod has crashed"
+        self.stop([name for name in self.pods if name not in wanted])
+        for name in wanted:
+            if name not in self.pods:
+                claim = spec["volumeClaimTemplates"][0]["metadata"]["name"]
+                volume = {"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-{name}"}}
+                self.pods[name] = self._start(name, spec["template"], [volume])
+        self._publish_names()
+        for name in reversed(wanted):
+            if self.pods[name].template != spec["template"]:
+                self.stop([name])
+                return False
+            if not self.pods[name].is_ready():
+                return False
+        return len(self._resolved) == len(wanted)
+
+    def until(self, condition, what):
+        deadline = time.monotonic() + LIMIT_S
+        while not condition():
+            assert time.monotonic() < deadline, f"timed out: {what}"
+            time.sleep(0.2)
+
+    def _apply(self):
+        kustomization = yaml.safe_load((self.work / "kustomization.yaml").read_text())
+        for file in kustomization["resources"]:
+            self.objects |= {one["kind"]: one for one in yaml.safe_load_all((self.work / file).read_text())}
+        (generator,), (image,) = kustomization["configMapGenerator"], kustomization["images"]
+        for template in (self.objects["StatefulSet"]["spec"]["template"], self._job_template):
+            template["spec"]["containers"][0]["image"] = f"{image['newName']}:{image['newTag']}"
+            for volume in template["spec"]["volumes"]:
+                if volume.get("configMap") == {"name": generator["name"]}:
+                    volume["files"] = {name: (self.work / name).read_bytes() for name in generator["files"]}
+        self.replicas = kustomization["replicas"][0]["count"]
+
+    @property
+    def _job_template(self):
+        return self.objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+
+    def _exec(self, pod, command):
+        enter = ["nsenter", f"--target={pod.pid}", "--mount", "--net", "--wd", *pod.user]
+        done = subprocess.run([*enter, *command], env=pod.environ, capture_output=True, text=True)
+        assert done.returncode == 0, f"{command} ended with {done.returncode}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def kubectl(self, *words):
+        match words:
+            case ("apply", "-f", "namespace.yaml") | ("config", "set-context", *_):
+                pass
+            case "create", "secret", "generic", name, "--from-file", directory:
+                self.secrets[name] = {
+                    path.name: path.read_bytes() for path in (self.work / directory).iterdir()
+                }
+            case "create", "secret", "generic", name, "--from-env-file", file:
+                self.secrets[name] = dict(
+                    line.split("=", 1) for line in (self.work / file).read_text().split()
+                )
+            case "apply", "-k", ".":
+                self._apply()
+            case "rollout", "status", "statefulset/neumann":
+                self.until(self.reconcile, "the rollout")
+            case "scale", "statefulset/neumann", "--replicas", count:
+                self.replicas = int(count)
+            case "wait", "--for", "delete", "pod", "--selector", "app=neumann", "--timeout", _:
+                assert self.reconcile() and not self.pods
+            case "exec", name, "--", *command:
+                return self._exec(self.pods[name], command)
+            case "delete", "pvc", claim, "--wait=false":  # it stays until its pod is deleted
+                self._terminating = claim
+            case "delete", "pod", name:
+                self.stop([name])
+                self.kubectl("delete", "pvc", self._terminating)
+            case "delete", "pvc", *claims:
+                for claim in claims:
+                    assert claim.removeprefix("data-") not in self.pods, f"{claim} is in use"
+                    shutil.rmtree(self.root / claim)
+            case "set", "env", "cronjob/neumann-restore", assignment:
+                name, value = assignment.split("=")
+                self._job_template["spec"]["containers"][0]["env"].append({"name": name, "value": value})
+            case "create", "job", "restore", "--from", "cronjob/neumann-restore":
+                self.job = self._start(JOB, copy.deepcopy(self._job_template))
+            case "wait", "--for", "condition=complete", "job/restore", "--timeout", _:
+                assert self.job.process.wait(LIMIT_S) == 0, "the Job has failed"
+            case "logs", "job/restore":
+                return (self.root / f"{JOB}.log").read_text()
+            case "delete", "job", "restore":
+                self.job = None
+            case _:
+                raise AssertionError(f"not emulated: kubectl {shlex.join(words)}")
+        return ""
