@@ -25,12 +25,15 @@ if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
+    from neumann.client.blocking_queue import SyncQueue
     from neumann.client.blocking_rows import SyncWatch
-    from neumann.client.blocking_transaction import SyncTransaction
+    from neumann.client.blocking_transaction import SyncTransaction, SyncTransactionTable
+    from neumann.client.jobs import Job
     from neumann.client.models import TypedRow
+    from neumann.client.queue import Queue
     from neumann.client.rows import Operation
     from neumann.client.tables import SyncTable, Table
-    from neumann.client.transaction import Transaction
+    from neumann.client.transaction import Transaction, TransactionQueue, TransactionTable
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -70,6 +73,7 @@ __all__ = [
     "Expiry",
     "Extend",
     "Held",
+    "Job",
     "Listing",
     "MemberStatus",
     "NeumannError",
@@ -83,6 +87,7 @@ __all__ = [
     "ProtectionStatus",
     "Put",
     "QueryResult",
+    "Queue",
     "Repository",
     "RestorableWindow",
     "RestorePoint",
@@ -93,12 +98,16 @@ __all__ = [
     "Status",
     "StepResult",
     "Store",
+    "SyncQueue",
     "SyncTable",
     "SyncTransaction",
+    "SyncTransactionTable",
     "SyncWatch",
     "Table",
     "TimelineInfo",
     "Transaction",
+    "TransactionQueue",
+    "TransactionTable",
     "TypedRow",
     "Verdict",
     "Verification",
@@ -119,12 +128,15 @@ _EXPORTS = {
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
     "client": "Change Check Client Delete Extend Held Put Row Store",
-    "client.blocking_transaction": "SyncTransaction",
+    "client.blocking_transaction": "SyncTransaction SyncTransactionTable",
+    "client.blocking_queue": "SyncQueue",
+    "client.jobs": "Job",
+    "client.queue": "Queue",
     "client.blocking_rows": "SyncWatch",
     "client.models": "TypedRow",
     "client.rows": "Operation",
     "client.tables": "SyncTable Table",
-    "client.transaction": "Transaction",
+    "client.transaction": "Transaction TransactionQueue TransactionTable",
     "embedded.in_process": "EmbeddedStore",
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",

@@ -164,6 +164,12 @@ class LockTimeout(InUse, TimeoutError):
     code = "lock_timeout"
 
 
+class QueueTimeout(NeumannError, TimeoutError):
+    """A queue had no due job within `wait_s`. It is also a TimeoutError."""
+
+    code, exit_code, http_status = "queue_timeout", LockTimeout.exit_code, LockTimeout.http_status
+
+
 class WrongHistory(NeumannError):
     """Files or nodes belong to another cluster or timeline; the message names both and the remedy."""
 

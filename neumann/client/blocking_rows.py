@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from neumann.client.arguments import items
+from neumann.client.blocking_queue import SyncQueue
 from neumann.client.blocking_transaction import BlockingTransactions
 from neumann.client.locks import Held, Lock
 from neumann.client.models import M
@@ -31,6 +32,10 @@ class BlockingRows(BlockingTransactions):
     def table(self, name: str, model: type[M]) -> SyncTable[M]:
         """The table with values of a dataclass or a pydantic model; see neumann.Store.table."""
         return SyncTable(self, name, model)
+
+    def queue(self, name: str) -> SyncQueue:
+        """The job queue with this name; see neumann.Store.queue."""
+        return SyncQueue(self, name)
 
     def get_many(self, table: str, keys: Iterable[str], *, stale: bool = False) -> list[Row | None]:
         """The row or None for each key, in their order; see neumann.Store.get_many."""

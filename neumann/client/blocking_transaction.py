@@ -7,14 +7,25 @@ from inspect import iscoroutine
 from typing import Any, TypeVar
 
 from neumann.client.locks import Held
+from neumann.client.models import M, TypedRow
 from neumann.client.rows import Row
 from neumann.client.store import Store
-from neumann.client.transaction import Attempt, Attempts, BaseTransaction, Scan
+from neumann.client.transaction import Attempt, Attempts, BaseTransaction, BaseTransactionTable, Scan
 from neumann.env.clock import RealClock
 from neumann.errors import BadInput
 from neumann.format.times import NS_PER_S
 
 T = TypeVar("T")
+
+
+class SyncTransactionTable(BaseTransactionTable[M]):
+    """A `TransactionTable` without `await`."""
+
+    def get(self, key: str) -> TypedRow[M] | None:
+        return self._codec.optional_row(self._tx.get(self.name, key))
+
+    def scan(self, **bounds: Any) -> Iterator[TypedRow[M]]:
+        return map(self._codec.row, self._tx.scan(self.name, **bounds))
 
 
 class SyncTransaction(BaseTransaction):
@@ -23,6 +34,10 @@ class SyncTransaction(BaseTransaction):
     def __init__(self, attempt: Attempt, store: BlockingTransactions) -> None:
         super().__init__(attempt)
         self._run = store._run
+
+    def table(self, name: str, model: type[M]) -> SyncTransactionTable[M]:
+        """See neumann.Transaction.table."""
+        return SyncTransactionTable(self, name, model)
 
     def get(self, table: str, key: str) -> Row | None:
         """See neumann.Transaction.get."""

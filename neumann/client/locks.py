@@ -38,6 +38,8 @@ _CLEANUP_S = 0.5
 class Lock:
     """One use of a lock: `acquire`, then `release`. `on_loss` is called if the lease ends in between."""
 
+    _table = LOCK_TABLE
+
     def __init__(self, store: Watchable, name: str, ttl: float, wait_s: float | None) -> None:
         if not (name := arguments.text("name", name)):
             raise BadInput("the name of a lock must not be empty")
@@ -143,7 +145,7 @@ class Lock:
     async def _renew(self, deadline_s: float) -> None:
         """Extend the lease, retrying until the deadline. Raises LockLost."""
         loop, cause = asyncio.get_running_loop(), None
-        renewal = batch_of([Extend(LOCK_TABLE, self._name, self._number, self._ttl)])
+        renewal = batch_of([Extend(self._table, self._name, self._number, self._ttl)])
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s):
                 while (sent_s := loop.time()) < deadline_s:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from neumann.client.arguments import seconds, text
 from neumann.client.locks import Held, hold
+from neumann.client.queue import Queues
 from neumann.client.transaction import Transactional
 from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
 
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 _RETRY_S = 0.05
 
 
-class Store(Transactional):
-    """Rows, transactions, watches and locks. Methods raise the classes of `neumann.errors`."""
+class Store(Transactional, Queues):
+    """Rows, transactions, queues, watches and locks. Methods raise the classes of `neumann.errors`."""
 
     _key_file = ""
     """The configured `encryption_key_file`."""

@@ -14,13 +14,14 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from inspect import isawaitable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from neumann.client import arguments
 from neumann.client.arguments import text
+from neumann.client.jobs import LEASES, Enqueuing, Job, queue_name
 from neumann.client.locks import Held
+from neumann.client.models import Codec, M, TypedRow
 from neumann.client.rows import Row, condition, scan_bounds
-from neumann.client.watch import Watchable
 from neumann.errors import BadInput, ConditionFailed, LockLost, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format import command
 
@@ -33,7 +34,7 @@ _NEXT = "\x01"
 """A key with this suffix is the next possible key, because no key has a NUL."""
 
 
-class Transactional(Watchable):
+class Transactional(Enqueuing):
     """A store with transactions."""
 
     _timeout_s: float
@@ -92,9 +93,68 @@ class BaseTransaction:
         """Remove a row at the commit."""
         self._attempt.write(text("table", table), text("key", key), _Write(None, None))
 
+    def queue(self, name: str) -> TransactionQueue:
+        """A queue whose new jobs are added at the commit."""
+        return TransactionQueue(self, name)
+
+    def complete(self, job: Job) -> None:
+        """Finish a job at the commit, so that this transaction takes effect once for it. If this delivery has
+        lost its lease, `transact` raises LockLost and writes nothing."""
+        if not isinstance(job, Job) or not job._lease:
+            raise BadInput(f"job must be what the block of a queue's take gets, not {job!r:.80}")
+        self._attempt.fence(LEASES, job._key, job._lease, job._lost())
+        for table, key, _ in job._removal():
+            self.delete(table, key)
+        self._attempt.completed.append(job)
+
+
+class TransactionQueue:
+    """A queue in a transaction; `tx.queue` returns it."""
+
+    def __init__(self, tx: BaseTransaction, name: str) -> None:
+        self._tx, self.name = tx, queue_name(name)
+
+    def put(self, value: Any, delay_s: float = 0) -> str:
+        """Add a job at the commit; returns its id. It is due `delay_s` seconds after this call."""
+        job_id, row = self._tx._attempt.store._new_job(self.name, value, delay_s)
+        self._tx.put(row.table, row.key, row.value)
+        return job_id
+
+
+class BaseTransactionTable(Generic[M]):
+    """The methods of a typed table in a transaction that never wait."""
+
+    def __init__(self, tx: Any, name: str, model: type[M]) -> None:
+        self._tx, self._codec = tx, Codec(name, model)
+        self.name = self._codec.table
+
+    def put(self, key: str, value: M, *, expires_in: float | None = None) -> None:
+        """Write a row at the commit."""
+        self._tx.put(self.name, key, self._codec.encode(key, value), expires_in=expires_in)
+
+    def delete(self, key: str) -> None:
+        """Remove a row at the commit."""
+        self._tx.delete(self.name, key)
+
+
+class TransactionTable(BaseTransactionTable[M]):
+    """A typed table in a transaction; `tx.table` returns it."""
+
+    async def get(self, key: str) -> TypedRow[M] | None:
+        """The row, or None."""
+        return self._codec.optional_row(await self._tx.get(self.name, key))
+
+    def scan(self, **bounds: Any) -> AsyncIterator[TypedRow[M]]:
+        """Rows in key order. It takes the keywords of `Transaction.scan`."""
+        return (self._codec.row(row) async for row in self._tx.scan(self.name, **bounds))
+
 
 class Transaction(BaseTransaction):
     """What the function of `Store.transact` gets. Reads include its own writes, as rows with revision 0."""
+
+    def table(self, name: str, model: type[M]) -> TransactionTable[M]:
+        """The table with values of a dataclass or a pydantic model, as in `Store.table`."""
+        return TransactionTable(self, name, model)
 
     async def get(self, table: str, key: str) -> Row | None:
         """The row, or None. Reading it again gives the same result."""
@@ -133,6 +193,7 @@ class Attempt:
         self.spans: list[list[str]] = []
         self.since: int | None = None
         self.requests = 0
+        self.completed: list[Job] = []
         self._reads: dict[tuple[str, str], Sequence[Any] | None] = {}
         self._fences: dict[tuple[str, str, int], LockLost] = {}
         self._has_ended = False
@@ -212,6 +273,8 @@ class Attempt:
             if await self._validate():
                 raise
             return False
+        for job in self.completed:
+            job._is_done = True
         return True
 
 

@@ -1,0 +1,221 @@
+"""Job queues through the public interface."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.client.jobs import DUE, LEASES, TAKEN
+from neumann.errors import BadInput, ConditionFailed, LockLost
+from tests.support import nodes
+
+
+@dataclass
+class User:
+    email: str
+    joined: datetime
+
+
+ADA = User("ada@example.com", datetime(2026, 1, 2, tzinfo=UTC))
+
+
+@pytest.fixture
+async def db(tmp_path):
+    async with neumann.open(tmp_path / "store") as store:
+        yield store
+
+
+@asynccontextmanager
+async def opened(kind, root):
+    if kind == "cluster":
+        async with (
+            nodes.cluster(root) as running,
+            neumann.connect(running[0].node.config.node.listen, timeout_s=60) as db,
+        ):
+            yield db
+    else:
+        async with neumann.open(root / "store", shared=kind == "shared", timeout_s=60, wait_s=120) as db:
+            yield db
+
+
+async def drain(queue):
+    values = []
+    while True:
+        try:
+            async with queue.take(wait_s=0) as job:
+                values.append(job.value)
+        except TimeoutError:
+            return values
+
+
+@pytest.mark.parametrize("kind", ["in_process", "shared", "cluster"])
+async def test_a_transaction_writes_typed_rows_and_wakes_a_worker(kind, tmp_path):
+    user, user_id = ADA, "u1"
+
+    async def sign_up(tx):
+        if await tx.get("emails", user.email):
+            raise ValueError("taken")
+        tx.put("emails", user.email, user_id)
+        tx.table("users", User).put(user_id, user)
+        tx.queue("mail").put({"welcome": user_id})
+
+    async def work():
+        async with db.queue("mail").take(lease_s=30) as job:
+            return job.value
+
+    async def users(tx):
+        table = tx.table("users", User)
+        return [row.value async for row in table.scan(limit=5)], (await table.get(user_id)).value
+
+    async with opened(kind, tmp_path) as db:
+        worker = asyncio.create_task(work())
+        with pytest.raises(TimeoutError):
+            async with db.queue("mail").take(wait_s=0.05):
+                pass
+        await db.transact(sign_up)
+        with pytest.raises(ValueError, match="taken"):
+            await db.transact(sign_up)
+        assert (await db.table("users", User).get(user_id)).value == user
+        assert await db.transact(users) == ([user], user)
+        assert await worker == {"welcome": user_id}
+        assert set(await db.tables()) == {"emails", "users"}
+
+
+async def test_jobs_come_oldest_due_first_and_never_early(db):
+    queue = db.queue("q")
+    await queue.put("tomorrow", delay_s=86_400)
+    await db.queue("q2").put("other")
+
+    async def add(tx):
+        for number in range(20):
+            tx.queue("q").put(number)
+
+    await db.transact(add)
+    assert await drain(queue) == list(range(20))
+    before = db._wall_ns()
+    await queue.put(None, delay_s=0.2)
+    async with queue.take() as job:
+        assert job.value is None
+        assert db._wall_ns() - before >= 0.2e9
+
+
+async def test_a_failing_job_backs_off_and_is_kept(db):
+    queue, times = db.queue("q"), []
+    job_id = await queue.put([1])
+
+    async def fail(attempt):
+        async with queue.take(attempts_max=3, backoff_s=0.05) as job:
+            assert (job.id, job.value, job.attempts) == (job_id, [1], attempt)
+            job.value.clear()
+            times.append(db._wall_ns())
+            raise KeyError("boom")
+
+    for attempt in (1, 2, 3):
+        with pytest.raises(KeyError):
+            await fail(attempt)
+    assert times[1] - times[0] >= 0.05e9
+    assert times[2] - times[1] >= 0.1e9
+    assert await drain(queue) == []
+    (failed,) = [job async for job in queue.failed()]
+    assert (failed.id, failed.attempts, failed.error) == (job_id, 3, "KeyError('boom')")
+    await queue.retry(job_id)
+    with pytest.raises(ConditionFailed):
+        await queue.retry(job_id)
+    assert await drain(queue) == [[1]]
+    assert await db.tables() == []
+
+
+async def test_a_lease_is_renewed_and_a_dead_workers_job_returns(db):
+    queue = db.queue("q")
+    await queue.put("job")
+    delivery = neumann.client.queue.Delivery(queue, 2, None, 5, 0)
+    first = await delivery.begin()
+    with pytest.raises(TimeoutError):
+        async with queue.take(wait_s=3):
+            pass
+    delivery._renewing.cancel()
+
+    async def finish(tx, job):
+        tx.put("done", str(job.attempts), True)
+        tx.complete(job)
+
+    async with queue.take() as second:
+        assert (second.id, second.attempts, first.is_lost, second.is_lost) == (first.id, 2, True, False)
+        with pytest.raises(LockLost):
+            await db.transact(lambda tx: finish(tx, first))
+        with pytest.raises(LockLost):
+            await delivery.end(None)
+        await db.transact(lambda tx: finish(tx, second))
+        with pytest.raises(LockLost):
+            await db.transact(lambda tx: finish(tx, second))
+    assert [row.key async for row in db.scan("done")] == ["2"]
+    assert not {DUE, TAKEN, LEASES} & set(await db.tables())
+
+
+async def test_a_cancelled_worker_returns_its_job(db):
+    queue, began = db.queue("q"), asyncio.Event()
+
+    async def work():
+        async with queue.take(lease_s=600, backoff_s=0):
+            began.set()
+            await asyncio.Event().wait()
+
+    await queue.put(1)
+    worker = asyncio.create_task(work())
+    await began.wait()
+    worker.cancel()
+    async with queue.take(wait_s=60) as job:
+        assert job.attempts == 2
+
+
+async def test_workers_of_one_store_do_not_collide(db):
+    queue = db.queue("q")
+    await asyncio.gather(*map(queue.put, range(100)))
+    before = await db.index()
+    taken = await asyncio.gather(*(drain(queue) for _ in range(16)))
+    assert sorted(value for values in taken for value in values) == list(range(100))
+    assert await db.index() - before <= 2 * 100 + 5  # a claim and an end each, and the leader's markers
+
+
+@pytest.mark.parametrize(
+    "bad", [{"lease_s": 0.1}, {"lease_s": "1"}, {"wait_s": -1}, {"attempts_max": 0}, {"backoff_s": -1}]
+)
+async def test_bad_arguments_change_nothing(db, bad):
+    await db.queue("q").put(1)
+    with pytest.raises(BadInput):
+        async with db.queue("q").take(**bad):
+            pass
+    with pytest.raises(BadInput):
+        await db.queue("q").put(2, delay_s=float("inf"))
+    assert await drain(db.queue("q")) == [1]
+
+
+def test_sync(tmp_path):
+    with neumann.sync.open(tmp_path / "store") as db:
+        queue = db.queue("q")
+        job_id = db.transact(lambda tx: tx.queue("q").put("u1"))
+        other_id = queue.put("u2")
+        for _ in range(2):
+            with pytest.raises(KeyError), queue.take(attempts_max=1):
+                raise KeyError
+        assert {job.id for job in queue.failed()} == {job_id, other_id}
+        queue.retry(job_id)
+        queue.discard(other_id)
+
+        def finish(tx):
+            users = tx.table("users", User)
+            users.put(job.value, ADA)
+            tx.complete(job)
+            return users.get("u1").value, [row.value for row in users.scan()]
+
+        with queue.take() as job:
+            assert db.transact(finish) == (ADA, [ADA])
+        with pytest.raises(TimeoutError), queue.take(wait_s=0):
+            pass
+        assert db.tables() == ["users"]
