@@ -1,4 +1,4 @@
-"""The read requests of SFTP version 3 (draft-ietf-secsh-filexfer-02), over the pipes of an ssh process.
+"""Reads and appends with SFTP version 3 (draft-ietf-secsh-filexfer-02), over the pipes of an ssh process.
 
 Paths are `host:path`. A lost connection raises EOFError.
 """
@@ -9,6 +9,7 @@ import errno
 import os
 import stat
 import struct
+from itertools import islice
 from typing import IO
 
 from neumann.env.files import no_file
@@ -23,10 +24,10 @@ SERVERS = (
 )
 """Where systems install the server. The shell starts it, so sshd need not have the subsystem enabled."""
 
-_INIT, _OPEN, _CLOSE, _READ, _LSTAT, _STAT, _STATUS = 1, 3, 4, 5, 7, 17, 101
+_INIT, _OPEN, _CLOSE, _READ, _WRITE, _LSTAT, _STAT, _STATUS = 1, 3, 4, 5, 6, 7, 17, 101
 _END_OF_FILE = 1
 _ERRORS = {2: errno.ENOENT, 3: errno.EACCES}
-_FOR_READING = struct.pack(">II", 1, 0)
+_FOR_READING, _FOR_WRITING = struct.pack(">II", 1, 0), struct.pack(">II", 2, 0)
 _ATTRIBUTES = struct.Struct(">IQIII")
 """Flags, size, user, group and mode. OpenSSH always sends all of them."""
 _READ_BYTES = 32 * 1024
@@ -67,6 +68,19 @@ class Sftp:
             return bytes(data)
         finally:
             self._exchange([(_CLOSE, handle)])
+
+    def append(self, path: str, data: bytes, offset: int) -> int:
+        """Write at `offset`, the end of a file that has no other writer. Returns by how much it has grown."""
+        (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_WRITING)])
+        pieces = ((at, data[at : at + _READ_BYTES]) for at in range(0, len(data), _READ_BYTES))
+        writes = ((_WRITE, handle + struct.pack(">QI", offset + at, len(one)) + one) for at, one in pieces)
+        failures: list[bool] = []
+        while not any(failures) and (window := [*islice(writes, _WINDOW)]):
+            failures += [any(status[:4]) for _, status in self._exchange(window)]
+        [(_, closed)] = self._exchange([(_CLOSE, handle)])
+        if any(closed[:4]) or failures != sorted(failures):  # the file may have a hole
+            raise OSError(errno.EIO, "a write failed on that host; its disk may be full", path)
+        return max(0, self.stat(path).size_bytes - offset) if any(failures) else len(data)
 
     def _call(self, path: str, requests: list[tuple[int, bytes]]) -> list[bytes]:
         """The body of each response; empty at the end of a file."""

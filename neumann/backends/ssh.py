@@ -2,11 +2,11 @@
 
 Each connection runs a POSIX shell on the other host, which needs sh, cat, head, tail, ls, ln, mkdir, mv, rm
 and sync, and no program of ours. A shell can link without replacing and can sync, which rsync cannot report.
-An old `sync` syncs the whole host, and on some systems does not wait; then a warning says so. A large write
-is the input of an ssh process of its own, and a short append is part of a command.
+An old `sync` syncs the whole host, and on some systems does not wait; then a warning says so. A short write
+is part of a command.
 
-Reads use the host's sftp-server (sftp.py), so that they start no process there. Without one they use `head`
-and `tail`.
+Reads, and large writes of new objects, use the host's sftp-server (sftp.py), so that they start no process
+there. Without one, reads use `head` and `tail`. Any other large write is the input of an ssh of its own.
 
 `ssh` is the user's own, with the user's ~/.ssh/config; NEUMANN_SSH names another command. It never asks for a
 password. If the connection is lost, a read is retried. A write raises Unavailable, with an unknown outcome.
@@ -35,7 +35,7 @@ from neumann.backends.sftp import SERVERS, Sftp
 from neumann.env.files import no_file
 from neumann.env.interfaces import KINDS, FileStat, ReadableFile
 from neumann.errors import Corrupt, NeumannError, Unavailable
-from neumann.format.names import PART
+from neumann.format.names import PART, TEMPORARY
 
 COMMAND_VARIABLE = "NEUMANN_SSH"
 _OPTIONS = (
@@ -45,6 +45,11 @@ _OPTIONS = (
     *("-o", "ServerAliveCountMax=3"),
     *("-o", "ControlMaster=no"),  # a shared connection of the user is not ours to become or to end
     *("-o", "ControlPath=none"),
+    # Settings for interactive logins, as scp overrides them. An older ssh does not know all of these.
+    *("-o", "IgnoreUnknown=*"),
+    *("-o", "RequestTTY=no", "-o", "RemoteCommand=none", "-o", "PermitLocalCommand=no"),
+    *("-o", "ClearAllForwardings=yes", "-o", "ForwardAgent=no", "-o", "ForwardX11=no"),
+    *("-o", "SessionType=default", "-o", "StdinNull=no", "-o", "ForkAfterAuthentication=no"),
 )
 _SHELL = 'exec env -i PATH="$PATH" LC_ALL=C sh'
 """Without the variables of that account: some change what `ls` prints."""
@@ -140,6 +145,17 @@ class _Shell:
         output, trailer = self._read_response(process.stdout.fileno())
         message, _, status = trailer.partition(f"{end}=")  # a shell that is killed prints no status
         return output, message.strip(), int(status) if status.isdigit() else _NOT_RUN
+
+    def log_in(self) -> None:
+        """Skip what a login prints."""
+        try:
+            self.run(":")
+        except _Lost as lost:
+            if self._process.poll() not in range(_SSH_FAILED):
+                raise
+            raise _Lost(
+                f"it runs no shell for this account; sftp-only hosts are not supported ({lost})"
+            ) from None
 
     def start_sftp(self) -> None:
         """Replace the shell by the host's sftp-server, if it has one."""
@@ -280,11 +296,20 @@ class SshFiles:
 
     def append(self, path: str, data: bytes, offset: int) -> None:
         """Write at the end of a file. The end must be at `offset`; Unavailable if it is elsewhere."""
-        name = self._quoted(path)
-        # printf is ten times as fast as another ssh, but has no clear message for a full disk.
+        name, is_new = self._quoted(path), path.endswith(TEMPORARY)
+        if is_new and len(data) > _PRINTED_BYTES_MAX:
+            # sftp does not tell why a write failed, so `cat` gets the rest.
+            done = self._using(
+                self._readers, lambda one: one.sftp.append(path, data, offset) if one.sftp else 0, ()
+            )
+            if done == len(data):
+                return
+            data, offset = data[done:], offset + done
         is_growing = bool(offset or path.endswith(PART))
-        is_short = is_growing and len(data) <= _PRINTED_BYTES_MAX
+        is_short = len(data) <= _PRINTED_BYTES_MAX  # printf is ten times as fast as another ssh
         source = f"printf '{''.join(map(_PRINTED.__getitem__, data))}'" if is_short else "cat"
+        if is_short and not is_growing:
+            source += " | cat"  # printf has no clear message for a full disk
         write, measure = f"{source} >> {name}", f"n=$(wc -c < {name})"
         if is_growing:  # other files are read back
             write += f" && {measure} && [ $n -eq {offset + len(data)} ]"
@@ -384,7 +409,7 @@ class SshFiles:
                 with self._handshakes:
                     if (shell := _take(pool)) is None:
                         shell = _Shell(self._command, self._host)
-                        shell.run(":")  # skips what a login prints
+                        shell.log_in()
                         if pool is self._readers:
                             shell.start_sftp()
             result = work(shell)

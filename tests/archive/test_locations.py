@@ -401,6 +401,8 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other side accepts the early end. The read-back does not, and no file gets the name."""
+    monkeypatch.setattr("neumann.backends.ssh.SERVERS", ("/nonexistent",))  # so it gets an ssh of its own
+    monkeypatch.setattr("neumann.backends.ssh._PRINTED_BYTES_MAX", 0)
     cut = tmp_path / "cut"
     ssh = host.environ["NEUMANN_SSH"]
     cut.write_text(
