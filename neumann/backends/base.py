@@ -217,6 +217,10 @@ class Backend(ABC):
     def abort_uploads(self, begun_before_ns: int) -> None:  # noqa: B027
         """Free the space of abandoned uploads that no listing shows, where that is permitted."""
 
+    def check_conditions(self, key: str) -> None:  # noqa: B027
+        """Find out, once, whether the storage ignores conditional writes; if so, warn and check before each
+        write. It may rewrite this object, which must never change, with the same bytes."""
+
     def check_access(self) -> None:
         """Exercise every operation that backups need, on a temporary object. AccessDenied names a missing
         permission."""

@@ -134,6 +134,9 @@ class EncryptedBackend(Backend):
     def abort_uploads(self, begun_before_ns: int) -> None:
         self._storage.abort_uploads(begun_before_ns)
 
+    def check_conditions(self, key: str) -> None:
+        self._storage.check_conditions(self._stored(key))
+
     def check_access(self) -> None:
         self.keyring.for_writing()
         self.probe()

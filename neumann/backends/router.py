@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
@@ -190,6 +190,13 @@ def is_plain_file(files: Files, path: str) -> bool:
 def is_cold(files: Files, path: str) -> bool:
     """Whether the last listing showed this file in cold storage."""
     return isinstance(files, Backends) and files.is_listed_cold(path)
+
+
+def find_cold(files: Files, paths: Sequence[str]) -> list[str]:
+    """Those that a new listing shows in cold storage. Some tiers appear there only after a failed read."""
+    for directory in sorted({path.rpartition("/")[0] for path in paths}):
+        files.list(directory)
+    return [path for path in paths if is_cold(files, path)]
 
 
 def require_warm(files: Files, paths: Iterable[str]) -> None:

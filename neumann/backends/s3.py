@@ -6,8 +6,8 @@ which stores an empty object whose name ends in a slash. Every put carries a che
 Credentials and settings are those of the `aws` command: its variables, its profiles and the instance role.
 AWS_REGION is read too. GetObject, PutObject, DeleteObject and ListBucket are the only permissions needed.
 
-`create` and `replace` use conditional puts. If a store has none (501), they check first and warn once: two
-concurrent writers could then overwrite each other.
+`create` and `replace` use conditional puts. If a store has none (501), or `check_conditions` finds that it
+ignores them, they check first and warn once: two concurrent writers could then overwrite each other.
 
 A proxy may reply in place of the store. So a 404 without NoSuchKey means absent only if a listing confirms
 it, and a success counts only if it has the form of the store's.
@@ -19,11 +19,13 @@ import base64
 import hashlib
 import itertools
 import logging
-import os
+import re
 import shlex
-import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from neumann.backends.base import (
@@ -38,15 +40,14 @@ from neumann.backends.base import (
     taken,
 )
 from neumann.backends.location import parse
+from neumann.backends.s3_client import CONNECTIONS_MAX, Client
 from neumann.env.interfaces import ReadableFile
-from neumann.errors import AccessDenied, ConfigError, Corrupt, NeumannError, NotFound, Unavailable
+from neumann.errors import AccessDenied, ColdObject, Corrupt, NotFound, Unavailable
 
 PART_BYTES = 16 * 1024 * 1024
 """The size of every part of an upload but the last. Cloudflare R2 rejects parts of different sizes."""
 
 _TRIES = 4
-_TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
-_CONNECTIONS_MAX = 32
 _DELETES_MAX = 1000
 _ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
 _CHANGED = frozenset({"412", "PreconditionFailed"})
@@ -64,7 +65,6 @@ _PERMISSIONS = {
     "abort_multipart_upload": "s3:AbortMultipartUpload",
 }
 """Every other operation needs s3:PutObject."""
-_MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
 
 _log = logging.getLogger("neumann.s3")
 
@@ -81,18 +81,15 @@ class _ForeignReply(Unavailable):
     """A success that may not come from the store."""
 
 
-class _Client:
-    """One lazily created botocore client, and what has been learned about the store."""
+@dataclass
+class _Learned:
+    """What the replies have shown about the store."""
 
-    def __init__(self) -> None:
-        self.has_conditions = True
-        self._lock = threading.Lock()
-        self._connected: tuple[Any, Any] | None = None
-
-    def get(self) -> tuple[Any, Any]:
-        with self._lock:
-            self._connected = self._connected or _connect()
-            return self._connected
+    missing_conditions: set[str] = field(default_factory=set)
+    are_conditions_checked: bool = False
+    has_start_after: bool | None = None
+    tiered: set[str] = field(default_factory=set)
+    """The paths that were found in an archive tier of Intelligent-Tiering."""
 
 
 def connect(root: str) -> Backend:
@@ -105,7 +102,8 @@ class S3Backend(Backend):
         super().__init__(location)
         self._root = parse(location).root
         self._bucket = self._root.partition("://")[2]
-        self._client = _Client()
+        self._client = Client(_TRIES)
+        self._learned = _Learned()
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -113,20 +111,11 @@ class S3Backend(Backend):
         self._page("", MaxKeys=1)
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        prefix, entries = self._prefix(key), {}
-        more = {"StartAfter": prefix + after} if after else {}
-        options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
-        while True:
-            page = self._page(key, **options, **more)
-            for one in page.get("CommonPrefixes", ()):
-                entries[one["Prefix"][len(prefix) : -1]] = DIRECTORY
-            for one in page.get("Contents", ()):
-                is_thawed = "RestoreExpiryDate" in one.get("RestoreStatus", {})
-                is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
-                entries[one["Key"][len(prefix) :]] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
-            if not page.get("IsTruncated") or (limit is not None and len(entries) > limit):
-                break
-            more = {"ContinuationToken": page["NextContinuationToken"]}
+        if (after or (limit or 0) > 1) and not self._has_start_after(key):
+            entries = {name: entry for name, entry in self._entries(key, "", None).items() if name > after}
+        else:
+            entries = self._entries(key, after, limit)
+        prefix = self._prefix(key)
         if directories := {name for name, entry in entries.items() if entry is DIRECTORY}:
             # A versioned bucket may still list a prefix whose objects are all deleted.
             below = self._request("list_objects_v2", key, Prefix=prefix)
@@ -135,7 +124,48 @@ class S3Backend(Backend):
                     one["Key"][len(prefix) :].partition("/")[0] for one in below.get("Contents", ())
                 }
                 entries = {name: entry for name, entry in entries.items() if name not in directories}
-        return {name: entries[name] for name in sorted(one for one in entries if one > after)[:limit]}
+        return {name: entries[name] for name in sorted(entries)[:limit]}
+
+    def _entries(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
+        """The entries after a name: all of them, or more than `limit`."""
+        prefix, entries, tokens, tiered = self._prefix(key), {}, set[str](), []
+        more = {"StartAfter": prefix + after} if after else {}
+        options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
+        while True:
+            page = self._page(key, **options, **more)
+            for one in page.get("CommonPrefixes", ()):
+                if (name := one["Prefix"][len(prefix) : -1]) > after:
+                    entries[name] = DIRECTORY
+            for one in page.get("Contents", ()):
+                if (name := one["Key"][len(prefix) :]) > after:
+                    is_thawed = "RestoreExpiryDate" in one.get("RestoreStatus", {})
+                    is_cold = one.get("StorageClass") in _COLD_CLASSES and not is_thawed
+                    entries[name] = Entry(one["Size"], "file", is_cold, one.get("ETag", ""))
+                    tiered += [name] if one.get("StorageClass") == "INTELLIGENT_TIERING" else []
+            if tokens and not _keys(page) and not self._has_start_after(key):  # its token is a key too
+                raise _failed(self.path(key), "an object was deleted during the listing")
+            if not page.get("IsTruncated") or (limit is not None and len(entries) > limit):
+                break
+            if (token := page["NextContinuationToken"]) in tokens:
+                raise _failed(self.path(key), "its listing repeats a page")
+            tokens.add(token)
+            more = {"ContinuationToken": token}
+        if tiered and self._learned.tiered:  # only a HEAD shows the tier, so not before one was archived
+            with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
+                entries |= zip(tiered, pool.map(self.at(key).stat, tiered), strict=True)
+        return entries
+
+    def _has_start_after(self, key: str) -> bool:
+        """Whether a listing can begin at a name that does not exist. `rclone serve s3` returns nothing or
+        everything, and fills its pages in the order of time, which would hide the end of the log."""
+        prefix, learned = self._prefix(key), self._learned
+        low, high = f"{prefix}!", f"{prefix}~"
+        if learned.has_start_after is None and any(one > low for one in _keys(self._page(key, MaxKeys=2))):
+            first, beyond = (self._first_key(key, prefix, StartAfter=start) for start in (low, high))
+            learned.has_start_after = bool(first) and (not beyond or beyond > high)
+            if not learned.has_start_after:
+                _log.warning("%s does not implement StartAfter: listings read whole directories", self._root)
+        return learned.has_start_after is not False
 
     def stat(self, key: str) -> Entry:
         if not self._key(key):
@@ -153,7 +183,12 @@ class S3Backend(Backend):
                 if first.startswith(self._prefix(key)) or (first and self._first_key(key, self._prefix(key))):
                     return DIRECTORY
                 raise missing(self.path(key)) from error
+            if isinstance(error, AccessDenied):
+                with suppress(ColdObject):
+                    self.read_range(key, 0, 1)  # unlike a HEAD, its denial has a reason
             head = self._object_request("head_object", key)
+        if "ArchiveStatus" in head:
+            self._learned.tiered.add(self.path(key))
         is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
         is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")
         return Entry(head["ContentLength"], "file", is_cold, head.get("ETag", ""))
@@ -173,23 +208,23 @@ class S3Backend(Backend):
     def thaw_command(self, paths: Iterable[str]) -> str:
         endpoint = self._client.get()[1].meta.endpoint_url
         option = "" if endpoint.endswith(".amazonaws.com") else f" --endpoint-url {shlex.quote(endpoint)}"
-        keys = shlex.join(parse(path).key for path in paths)
-        return (
-            f"thaw them: for key in {keys}; do aws s3api restore-object{option} --bucket {self._bucket} "
-            '--key "$key" --restore-request Days=7; done'
+        requests = defaultdict(list)
+        for path in paths:  # Intelligent-Tiering refuses Days
+            requests["'{}'" if path in self._learned.tiered else "Days=7"].append(path)
+        return "thaw them: " + "; ".join(
+            f"for key in {shlex.join(parse(path).key for path in group)}; do aws s3api restore-object"
+            f'{option} --bucket {self._bucket} --key "$key" --restore-request {request}; done'
+            for request, group in requests.items()
         )
 
     def _page(self, key: str, **options: object) -> dict[str, Any]:
         return self._request("list_objects_v2", key, Prefix=self._prefix(key), Delimiter="/", **options)
 
-    def _first_key(self, key: str, prefix: str) -> str:
+    def _first_key(self, key: str, prefix: str, **more: str) -> str:
         """The first key of the bucket with this prefix, or "". Delete markers can leave a page empty."""
-        more: dict[str, str] = {}
         while True:
             page = self._request("list_objects_v2", key, Prefix=prefix, MaxKeys=1, **more)
-            keys = [one["Key"] for one in page.get("Contents", ())]
-            keys += [one["Prefix"] for one in page.get("CommonPrefixes", ())]
-            if keys or not page.get("IsTruncated"):
+            if (keys := _keys(page)) or not page.get("IsTruncated"):
                 return min(keys, default="")
             more = {"ContinuationToken": page["NextContinuationToken"]}
 
@@ -272,8 +307,28 @@ class S3Backend(Backend):
         except Unavailable as error:
             _log.info("abandoned uploads are left to the bucket's lifecycle rule: %s", error)
 
+    def check_conditions(self, key: str) -> None:
+        if self._learned.are_conditions_checked or (stored := self.read(key)) is None:
+            return
+        for name, value in (("IfNoneMatch", "*"), ("IfMatch", f'"{"0" * 32}"')):
+            with suppress(FileExistsError):  # the right reply
+                with suppress(_Unsupported):
+                    body = {"Body": stored.data, "ContentMD5": _md5(stored.data)}
+                    self._object_request("put_object", key, **body, **{name: value})
+                self._lacks_condition(name)
+        self._learned.are_conditions_checked = True
+
+    def _lacks_condition(self, name: str) -> None:
+        if not self._learned.missing_conditions:
+            _log.warning("%s has no conditional puts: let only one program write there", self._root)
+        self._learned.missing_conditions.add(name)
+
     def _exercise(self, key: str) -> None:
         super()._exercise(key)
+        self.check_conditions(key)
+        directory, _, name = key.rpartition("/")
+        if name not in self.list(directory, after=name[:-1]):
+            raise read_back_failed(self.path(key))
         upload = _MultipartUpload(self, key, 1)  # one part, which as the last may have any size
         upload.write(b"1")
         upload.commit(lambda file: file.close())
@@ -287,13 +342,13 @@ class S3Backend(Backend):
     def _put_if(self, key: str, data: bytes, **condition: str) -> bool:
         """Put the object if the condition holds, else FileExistsError. False if the store has no
         conditional puts, and nothing was written."""
-        if self._client.has_conditions:
+        (name,) = condition
+        if name not in self._learned.missing_conditions:
             try:
                 self._put(key, data, **condition)
                 return True
             except _Unsupported:
-                self._client.has_conditions = False
-                _log.warning("%s has no conditional puts: let only one program write there", self._root)
+                self._lacks_condition(name)
         return False
 
     def _put(self, key: str, data: bytes, **condition: str) -> None:
@@ -357,19 +412,22 @@ class S3Backend(Backend):
                 raise concurrent_writer(path) from error
             if code == "InvalidRange":
                 raise EOFError(path) from error
-            if code == "InvalidObjectState":
+            if code == "InvalidObjectState" and operation == "get_object":
+                if "ArchiveStatus" in self._object_request("head_object", key):
+                    self._learned.tiered.add(path)
                 raise self.cold_error([key]) from error
+            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            if status in (400, 401, 403):  # an expired token is a 400
+                self._client.distrust()
             if code in _UNSUPPORTED:
                 raise _Unsupported(f"{path}: the object store does not support {operation}") from error
             if code in _DENIED:
-                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject")) from error
+                reason = error.response["Error"].get("Message") or code
+                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject"), reason) from error
             if code == "NoSuchBucket":
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
-            is_404 = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") == 404
-            raise _failed(path, error, _BareNotFound if is_404 else Unavailable) from error
-        except (errors.NoCredentialsError, errors.CredentialRetrievalError) as error:
-            raise _no_credentials(error) from error
+            raise _failed(path, error, _BareNotFound if status == 404 else Unavailable) from error
         except errors.BotoCoreError as error:
             raise _failed(path, error) from error
         except (ResponseParserError, RecursionError) as error:  # botocore recurses on endless redirects
@@ -423,6 +481,11 @@ class _MultipartUpload:
         return self._backend._object_request(operation, self._key, UploadId=self._id, **options)
 
 
+def _keys(page: dict[str, Any]) -> list[str]:
+    keys = [one["Key"] for one in page.get("Contents", ())]
+    return keys + [one["Prefix"] for one in page.get("CommonPrefixes", ())]
+
+
 def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
     """botocore takes a web page with status 200 for an object, an empty listing or a completed write."""
     status, headers = (reply["ResponseMetadata"][name] for name in ("HTTPStatusCode", "HTTPHeaders"))
@@ -442,67 +505,14 @@ def _md5(data: bytes) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
-def _connect() -> tuple[Any, Any]:
-    """botocore's errors, and a client with the settings of the `aws` command."""
-    try:
-        from botocore import exceptions
-        from botocore.config import Config
-        from botocore.session import Session
-    except ModuleNotFoundError as error:
-        raise NeumannError("botocore is not installed", remedy="pip install 'neumann[s3]'") from error
-    config = Config(
-        connect_timeout=_DIAL_TIMEOUT_S,
-        read_timeout=_TIMEOUT_S,
-        max_pool_connections=_CONNECTIONS_MAX,
-        retries={"total_max_attempts": _TRIES, "mode": "standard"},
-        request_checksum_calculation="when_required",  # `put` sends one that every store knows
-        response_checksum_validation="when_required",
-    )
-    session = Session()
-    try:
-        if not _may_have_role():
-            session.get_component("credential_provider").remove("iam-role")
-        if session.get_credentials() is None:
-            raise _no_credentials("none were found")
-        return exceptions, session.create_client(
-            "s3", region_name=os.environ.get("AWS_REGION") or None, config=config
-        )
-    except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError) as error:
-        raise _no_credentials(error) from error
-    except (exceptions.BotoCoreError, ValueError) as error:
-        raise ConfigError(
-            f"the settings for S3 are wrong: {error}",
-            remedy="check the AWS_ variables and ~/.aws/config; an endpoint looks like https://HOST:PORT",
-        ) from error
-
-
-def _may_have_role() -> bool:
-    """Whether this may be an EC2 instance. Elsewhere the metadata service does not respond, and missing
-    credentials would be reported only after a timeout."""
-    if "AWS_EC2_METADATA_SERVICE_ENDPOINT" in os.environ:
-        return True
-    for path in _MACHINE_VENDORS:
-        try:
-            with open(path, encoding="ascii", errors="replace") as file:
-                if file.read().lower().startswith(("amazon", "ec2")):
-                    return True
-        except OSError:
-            continue
-    return False
-
-
-def _no_credentials(error: object) -> ConfigError:
-    return ConfigError(
-        f"no credentials for S3: {error}",
-        remedy="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE",
-    )
-
-
-def _denied(path: str, permission: str) -> AccessDenied:
+def _denied(path: str, permission: str, reason: str) -> AccessDenied:
+    reason = " ".join(reason.split())[:1000]
+    if named := re.search(r"not authorized to perform: (\w+:\w+)", reason):  # it may be one of KMS
+        permission = named[1]
     return AccessDenied(
-        f"{path}: access denied: the credentials are invalid or lack the permission {permission}",
+        f"{path}: access denied ({reason}): the credentials are invalid or lack the permission {permission}",
         remedy=f"check the AWS_ variables of the environment, and grant {permission}",
-        detail={"path": path, "permission": permission},
+        detail={"path": path, "permission": permission, "reason": reason},
     )
 
 

@@ -230,7 +230,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
     With --wal-dir or --repo it also reads the file back. It exits 4 if the file is missing or the repository
     alone cannot restore that point, and 5 if the file is corrupt. Without them it trusts the exit code of
     archive_command. With `protect`, it first tries every operation on the repository with your credentials,
-    and reports missing permissions.
+    reports missing permissions, and warns if the object store ignores conditional puts or StartAfter.
 
     A cluster created by restore --as-new-cluster archives nothing until you pass --begin once. Configure a
     new repository for it first. If the repository belongs to another cluster, this exits 6.

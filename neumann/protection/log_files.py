@@ -137,6 +137,7 @@ def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
     """Find the end of the log after `archived_index`. This takes four requests at any age of the repository:
     history, listing, the end of the last segment, and the last part."""
     ensure_history(backend, history)
+    backend.check_conditions(key_of(names.history_name(history.timeline)))  # the stream relies on them
     for _ in range(_LISTINGS - 1):
         with contextlib.suppress(FileNotFoundError):  # a segment may have replaced a listed part
             return _listed_end(backend, history.timeline, archived_index)

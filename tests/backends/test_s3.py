@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backends import s3 as objects
+from neumann.backends import s3_client
 from neumann.backends.s3 import S3Backend
 from neumann.env.files import read_file
 from neumann.errors import AccessDenied, ColdObject, ConfigError
@@ -235,7 +236,7 @@ INVALID_SETTINGS: list[tuple[dict[str, str], str]] = [
 def test_invalid_settings_are_named_before_any_request(
     front: Front, environ: dict[str, str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(objects, "_may_have_role", lambda: False)
+    monkeypatch.setattr(s3_client, "_may_have_role", lambda: False)
     monkeypatch.setenv("HOME", str(tmp_path))
     for name, value in environ.items():
         monkeypatch.setenv(name, value)

@@ -1,0 +1,139 @@
+"""The botocore client of an S3 backend, and its credentials, which may be rotated or expire at any time."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from neumann.errors import ConfigError, NeumannError, Unavailable
+
+CONNECTIONS_MAX = 32
+_TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
+_RECONNECT_S = 5.0
+"""Creating a client is expensive, and a narrow policy denies some requests routinely."""
+_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
+_MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
+_is_refreshing = ContextVar("is_refreshing", default=False)
+
+
+class Client:
+    """Created at first use, and again when the files of the `aws` command change or after `distrust`."""
+
+    def __init__(self, tries: int) -> None:
+        self._tries = tries
+        self._lock = threading.Lock()
+        self._connected: tuple[Any, Any] | None = None
+        self._connected_at = 0.0
+        self._is_distrusted = False
+        self._versions: list[object] = []
+
+    def get(self) -> tuple[Any, Any]:
+        """botocore's errors, and the client."""
+        with self._lock:
+            versions = [_version(os.environ.get(name, default)) for name, default in _FILES.items()]
+            is_due = self._is_distrusted and time.monotonic() - self._connected_at >= _RECONNECT_S
+            if self._connected is None or is_due or versions != self._versions:
+                try:
+                    self._connected = _connect(self._tries, self._refresh)
+                except ConfigError as error:
+                    if self._connected is None:
+                        raise
+                    raise Unavailable(error.message, remedy=error.remedy) from error  # a rotation in progress
+                self._connected_at, self._is_distrusted, self._versions = time.monotonic(), False, versions
+            return self._connected
+
+    def distrust(self) -> None:
+        """The credentials may be outdated."""
+        self._is_distrusted = True
+
+    def _refresh(self, current: Callable[[], object]) -> object:
+        token = _is_refreshing.set(True)
+        try:
+            return current()
+        except Exception as error:  # providers raise anything, even FileNotFoundError
+            self.distrust()
+            raise Unavailable(
+                f"the credentials for S3 could not be renewed: {error}",
+                remedy="check their source, such as credential_process or the SSO session; try again",
+            ) from error
+        finally:
+            _is_refreshing.reset(token)
+
+
+def _version(path: str) -> object:
+    try:
+        stat = os.stat(os.path.expanduser(path))
+    except OSError as error:
+        return error.errno
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns
+
+
+def _without_traceback(record: logging.LogRecord) -> bool:
+    """botocore logs a traceback for each failed refresh, which would make an outage look like a bug."""
+    if _is_refreshing.get():
+        record.exc_info = None
+    return True
+
+
+def _connect(tries: int, refresh: Callable[[Callable[[], object]], object]) -> tuple[Any, Any]:
+    """botocore's errors, and a client with the settings of the `aws` command."""
+    try:
+        from botocore import exceptions
+        from botocore.config import Config
+        from botocore.session import Session
+    except ModuleNotFoundError as error:
+        raise NeumannError("botocore is not installed", remedy="pip install 'neumann[s3]'") from error
+    config = Config(
+        connect_timeout=_DIAL_TIMEOUT_S,
+        read_timeout=_TIMEOUT_S,
+        max_pool_connections=CONNECTIONS_MAX,
+        retries={"total_max_attempts": tries, "mode": "standard"},
+        request_checksum_calculation="when_required",  # `put` sends one that every store knows
+        response_checksum_validation="when_required",
+    )
+    session = Session()
+    try:
+        if not _may_have_role():
+            session.get_component("credential_provider").remove("iam-role")
+        if (credentials := session.get_credentials()) is None:
+            raise _no_credentials("none were found")
+        current = credentials.get_frozen_credentials  # botocore calls it to sign each request
+        credentials.get_frozen_credentials = lambda: refresh(current)
+        logging.getLogger("botocore.credentials").addFilter(_without_traceback)
+        return exceptions, session.create_client(
+            "s3", region_name=os.environ.get("AWS_REGION") or None, config=config
+        )
+    except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
+        raise _no_credentials(error) from error
+    except (exceptions.BotoCoreError, ValueError) as error:
+        raise ConfigError(
+            f"the settings for S3 are wrong: {error}",
+            remedy="check the AWS_ variables and ~/.aws/config; an endpoint looks like https://HOST:PORT",
+        ) from error
+
+
+def _may_have_role() -> bool:
+    """Whether this may be an EC2 instance. Elsewhere the metadata service does not respond, and missing
+    credentials would be reported only after a timeout."""
+    if "AWS_EC2_METADATA_SERVICE_ENDPOINT" in os.environ:
+        return True
+    for path in _MACHINE_VENDORS:
+        try:
+            with open(path, encoding="ascii", errors="replace") as file:
+                if file.read().lower().startswith(("amazon", "ec2")):
+                    return True
+        except OSError:
+            continue
+    return False
+
+
+def _no_credentials(error: object) -> ConfigError:
+    return ConfigError(
+        f"no credentials for S3: {error}",
+        remedy="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE",
+    )

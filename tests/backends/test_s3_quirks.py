@@ -1,0 +1,168 @@
+"""Credentials that change, and stores that differ from S3."""
+
+import json
+import re
+import threading
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from neumann.backends import s3_client
+from neumann.backends.s3 import S3Backend
+from neumann.errors import AccessDenied, ColdObject, Unavailable
+from neumann.protection import log_files
+from neumann.restore.adopt import empty_base
+from tests.backends.test_replies import OLD, Request, Store, error, tag, xml
+from tests.campaigns.losses.scenario import environment
+from tests.support import remotes
+
+LOCATION = f"s3://{remotes.BUCKET}"
+
+
+@pytest.fixture
+def store():
+    with Store(("127.0.0.1", 0), Request) as server, environment(remotes.Store(server.server_port).environ):
+        server.reset()
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def config(store, tmp_path):
+    """The only source of credentials."""
+    files = {"AWS_CONFIG_FILE": f"{tmp_path}/config", "AWS_SHARED_CREDENTIALS_FILE": f"{tmp_path}/none"}
+    with environment(files | {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": ""}):
+        yield tmp_path / "config"
+
+
+def accept_only(store, key, reply=error(403, "InvalidAccessKeyId")):  # noqa: B008
+    store.reset(lambda _, request: f"Credential={key}/" not in request.headers["Authorization"] and reply)
+
+
+def session(key, seconds=None):
+    ends = {"Expiration": (datetime.now(UTC) + timedelta(seconds=seconds)).isoformat()} if seconds else {}
+    return json.dumps({"Version": 1, "AccessKeyId": key, "SecretAccessKey": "s", **ends})
+
+
+def test_a_key_in_a_file_is_rotated(store, config):
+    backend = S3Backend(LOCATION)
+    for key in ("old", "newer"):
+        config.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = s\n")
+        accept_only(store, key)
+        assert backend.read("wal/a").data == OLD
+        config.write_text("")
+        with pytest.raises(Unavailable):
+            backend.read("wal/a")
+
+
+@pytest.mark.parametrize("reply", [error(403, "AccessDenied"), error(400, "ExpiredToken")])
+def test_a_rejected_key_is_fetched_again(store, config, tmp_path, monkeypatch, reply):
+    monkeypatch.setattr(s3_client, "_RECONNECT_S", 0)
+    config.write_text(f"[default]\ncredential_process = cat {tmp_path}/session\n")
+    (tmp_path / "session").write_text(session("old"))
+    accept_only(store, "new", reply)
+    backend = S3Backend(LOCATION)
+    with pytest.raises(Unavailable):
+        backend.read("wal/a")
+    (tmp_path / "session").write_text(session("new"))
+    assert backend.read("wal/a").data == OLD
+
+
+@pytest.mark.parametrize("fault", [f"echo '{session('k', -5)}'", "echo not JSON", "exit 1", None])
+def test_a_failing_credential_process_is_an_outage(config, tmp_path, caplog, monkeypatch, fault):
+    monkeypatch.setattr(s3_client, "_RECONNECT_S", 0)
+    program, backend = tmp_path / "program", S3Backend(LOCATION)
+    config.write_text(f"[default]\ncredential_process = {program}\n")
+    for _ in range(2):
+        program.write_text(f"#!/bin/sh\necho '{session('k', 300)}'")
+        program.chmod(0o700)
+        assert backend.read("wal/a").data == OLD
+        program.write_text(f"#!/bin/sh\n{fault}") if fault else program.unlink()
+        for _ in range(2):
+            with pytest.raises(Unavailable):
+                backend.read("wal/a")
+    assert not any(record.exc_info for record in caplog.records)
+
+
+@pytest.mark.parametrize("call", [S3Backend.read, S3Backend.stat])
+def test_a_denial_has_the_reason_of_the_store(store, call):
+    reason = "User: u is not authorized to perform: kms:Decrypt on resource: r"
+    reply = xml("Error", f"<Code>AccessDenied</Code><Message>{reason}</Message>")[2]
+    store.reset(lambda _, request: request.key and (403, {}, reply))
+    with pytest.raises(AccessDenied) as denied:
+        call(S3Backend(LOCATION), "wal/a")
+    assert reason in str(denied.value) and denied.value.detail["permission"] == "kms:Decrypt"
+
+
+@pytest.mark.parametrize("ignored", [(), ("If-None-Match",), ("If-Match",), ("If-None-Match", "If-Match")])
+@pytest.mark.parametrize("checker", ["archive-check", "protect"])
+def test_ignored_conditions_are_detected_and_replaced_by_checks(store, caplog, ignored, checker):
+    def rule(_, request):
+        for name in ignored:
+            del request.headers[name]
+        if request.headers["If-Match"] not in (None, tag(store.objects.get(request.key, b""))):
+            return error(412, "PreconditionFailed")
+
+    store.reset(rule)
+    backend = S3Backend(LOCATION)
+    history = empty_base("n1", "h1:7878", b"s" * 16, 1, b"c" * 16, 7, 4096).history
+    for _ in range(2):
+        backend.check_access() if checker == "archive-check" else log_files.find_end(backend, history, 0)
+    assert sum("conditional" in message for message in caplog.messages) == bool(ignored)
+    old = backend.read("wal/a")
+    backend.replace("wal/a", b"new", old)
+    for write in (lambda: backend.create("wal/a", b"lost"), lambda: backend.replace("wal/a", b"lost", old)):
+        with pytest.raises(FileExistsError):
+            write()
+    assert store.objects["wal/a"] == b"new"
+
+
+@pytest.mark.parametrize("missing_start", ["works", "lists nothing", "lists everything", "lists by time"])
+def test_a_start_that_does_not_exist_hides_nothing(store, caplog, missing_start):
+    names = [f"{number:02}" for number in range(0, 20, 2)]
+
+    def rule(_, request):
+        keys, most = [f"wal/{name}" for name in names], min(3, int(request.query["max-keys"]))
+        keys = keys[::-1] if missing_start == "lists by time" else keys
+        start = request.query.get("continuation-token") or request.query.get("start-after", "")
+        if start in keys:
+            keys = keys[keys.index(start) + 1 :]
+        elif start:
+            keys = {"works": [key for key in keys if key > start], "lists nothing": []}.get(
+                missing_start, keys
+            )
+        token = f"<NextContinuationToken>{keys[most - 1]}</NextContinuationToken>" if keys[most:] else ""
+        rows = (f"<Contents><Key>{key}</Key><Size>1</Size></Contents>" for key in keys[:most])
+        return xml("ListBucketResult", f"<IsTruncated>{str(bool(token)).lower()}</IsTruncated>", token, *rows)
+
+    store.reset(rule)
+    backend = S3Backend(LOCATION)
+    for after in ("", "0", "04", "11", "19"):
+        assert [*backend.list("wal", after=after, limit=2)] == [name for name in names if name > after][:2]
+    assert len(caplog.records) == (missing_start != "works")
+
+
+def test_a_listing_that_never_ends_is_an_error(store):
+    more = "<IsTruncated>true</IsTruncated><NextContinuationToken>1</NextContinuationToken>"
+    store.reset(lambda *_: xml("ListBucketResult", more))
+    with pytest.raises(Unavailable):
+        S3Backend(LOCATION).list("wal")
+
+
+def test_each_storage_class_gets_its_own_restore_request(store):
+    def rule(_, request):
+        if request.command == "GET":
+            return error(403, "InvalidObjectState")
+        tier = {"x-amz-archive-status": "ARCHIVE_ACCESS"} if request.key == "wal/a" else {}
+        return 200, {"ETag": tag(OLD), **tier}, OLD
+
+    store.reset(rule)
+    backend = S3Backend(LOCATION)
+    for key in ("wal/a", "wal/b"):
+        with pytest.raises(ColdObject):
+            backend.read(key)
+    loops = re.findall(
+        r"for key in (.*?);.*?--restore-request (.*?);", backend.cold_error(store.objects).remedy
+    )
+    assert loops == [("wal/a", "'{}'"), ("wal/b", "Days=7")]
