@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import time
 from datetime import UTC, datetime
 
+import botocore.session
 import pytest
 
 import neumann
@@ -26,7 +28,7 @@ def run_block(tmp_path, monkeypatch):
         own = {
             "pip install": ": pip install",
             "aws ": f"{shlex.join(remotes.aws_command())} ",
-            "file://": f"file://{DOCS.parent}/",
+            "deploy/": f"{DOCS.parent}/deploy/",
             "/mnt/": f"{tmp_path}/",
             "/etc/neumann/": f"{tmp_path}/",
         }
@@ -53,7 +55,7 @@ def back_up_one_row(directory, location):
 
 @pytest.mark.slow
 def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp_path, monkeypatch):
-    programs.require("aws", "rclone")
+    programs.require("aws", "jq", "rclone")
     run_block("put-bucket-versioning")
     back_up_one_row(tmp_path / "data", "s3://backups/neumann")
     time.sleep(2.01 - time.time() % 1)  # object versions have times in whole seconds
@@ -76,6 +78,21 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
     run_block("rclone", [("2024-01-15T10:00:00Z", before)])
     with neumann.sync.open(tmp_path / "restored") as db:
         assert db.get("cities", "berlin").value == "DE"
+
+
+@pytest.mark.slow
+def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
+    programs.require("aws", "jq")
+    client = botocore.session.Session().create_client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"])
+    other = {"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "logs/"}, "Expiration": {"Days": 3}}
+    client.put_bucket_lifecycle_configuration(
+        Bucket=remotes.BUCKET, LifecycleConfiguration={"Rules": [other]}
+    )
+    [own] = json.loads((DOCS.parent / "deploy/s3/lifecycle.json").read_text())["Rules"]
+    for _ in range(2):
+        run_block("put-bucket-versioning")
+        rules = client.get_bucket_lifecycle_configuration(Bucket=remotes.BUCKET)["Rules"]
+        assert sorted(rules, key=lambda rule: rule["ID"]) == [other, own]
 
 
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path):
