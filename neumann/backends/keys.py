@@ -7,8 +7,10 @@ Wrap, RFC 3394). Changing the user's key therefore rewrites only these two small
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
+import stat
 import threading
 
 from neumann.backends.base import Backend, ConcurrentWriter
@@ -36,6 +38,9 @@ _KEY_BYTES = 32
 _CREATE_TRIES = 3
 _KEY_LINE = re.compile(r"neumann-key-([0-9a-f]{64})")
 _FILE_BYTES_MAX = 64 * 1024
+_piped: dict[tuple[int, int], bytes] = {}
+"""What each pipe has delivered, by device and inode: it can be read only once."""
+_piped_lock = threading.Lock()
 
 
 def create_key_file(path: str) -> None:
@@ -64,19 +69,32 @@ def create_key_file(path: str) -> None:
 def read_key_file(path: str) -> list[bytes]:
     """The keys in a file, one per line. Any of them opens a repository; the first one wraps a data key."""
     try:
-        with open(path, "rb") as file:
-            text = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", errors="replace")
+        data = _read_file(path)
     except OSError as error:
         # A key that was given in place of its file must not reach a log.
         shown = _KEY_LINE.sub("neumann-key-...", path)
         raise ConfigError(f"cannot read the encryption key file {shown}: {error.strerror}") from None
-    lines = [line.strip() for line in text.splitlines()]
+    lines = [line.strip() for line in data.decode(json.detect_encoding(data), "replace").splitlines()]
     matches = [_KEY_LINE.fullmatch(line) for line in lines if line and not line.startswith("#")]
     if not matches or not all(matches):
         raise ConfigError(
             f"{path} is not an encryption key file", remedy="use the file that neumann-admin key-create wrote"
         )
     return [bytes.fromhex(match[1]) for match in matches if match]
+
+
+def _read_file(path: str) -> bytes:
+    def read() -> bytes:
+        with open(path, "rb") as file:
+            return file.read(_FILE_BYTES_MAX)
+
+    status = os.stat(path)
+    if not stat.S_ISFIFO(status.st_mode):
+        return read()
+    with _piped_lock:
+        pipe = status.st_dev, status.st_ino
+        _piped[pipe] = _piped.get(pipe) or read()
+        return _piped[pipe]
 
 
 class Keyring:

@@ -1,0 +1,38 @@
+"""Key files as people provide them."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import pytest
+
+from neumann.backends.keys import create_key_file, read_key_file
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_a_key_is_read_in_each_encoding(key_file, tmp_path, encoding):
+    (tmp_path / "saved").write_text(f"# clé\n{Path(key_file).read_text()}", encoding, newline="\r\n")
+    assert read_key_file(f"{tmp_path}/saved") == read_key_file(key_file)
+
+
+@contextlib.contextmanager
+def piped(path):
+    reader, writer = os.pipe()
+    with open(reader), open(writer, "w") as file:
+        file.write(Path(path).read_text())
+        file.close()
+        yield f"/dev/fd/{reader}"
+
+
+def test_keys_come_from_pipes(backends, key_file, tmp_path):
+    location, new = f"{tmp_path}/repo", f"{tmp_path}/new"
+    os.mkdir(location)
+    create_key_file(new)
+    with piped(key_file) as pipe, piped(new) as new_pipe:
+        backend = backends.repository(location, pipe)
+        backend.write("wal/a", b"data")
+        backend.probe()
+        backends.change_key(location, pipe, new_pipe)
+    with piped(new) as same_name:
+        assert read_key_file(same_name) == read_key_file(new)
+    assert backends.repository(location, new).read("wal/a").data == b"data"
