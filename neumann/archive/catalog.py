@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
-from neumann.backends.router import is_cold, is_plain_file, parallel_reads, require_warm
+from neumann.backends.router import find_cold, is_cold, is_plain_file, parallel_reads, require_warm
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
 from neumann.env.scratch import Spool
@@ -157,6 +157,11 @@ class Catalog:
             self._add_part(path)
         self._index()
 
+    @property
+    def disk(self) -> Files:
+        """Where the archive is read from."""
+        return self._disk
+
     def add_history(self, history: History) -> None:
         """Add the timeline of a manifest's history, and all its ancestors."""
         for count in range(1, len(history.records) + 1):
@@ -265,10 +270,10 @@ class Catalog:
         """The segments that were wanted and could not be read, because they are in cold storage."""
         return sorted(key for key in self._cold if self._loaded.get(key, True) is None)
 
-    def require_warm(self, keys: Iterable[_Key]) -> None:
-        """One ColdObject for all of these segments that must be thawed before they can be read."""
+    def require_warm(self, keys: Iterable[_Key], others: Sequence[str] = ()) -> None:
+        """One ColdObject for all of these segments, and other files, that must be thawed first."""
         cold = sorted(self._cold.intersection(keys))
-        require_warm(self._disk, [self._paths[key][0] for key in cold])
+        require_warm(self._disk, [self._paths[key][0] for key in cold] + find_cold(self._disk, others))
         for key in cold:
             self._cold.remove(key)
             if self._loaded.get(key, True) is None:
@@ -381,6 +386,12 @@ class Catalog:
             segment = _decode_head(data, len(data), path, key)
         except (Corrupt, FormatTooNew) as error:
             self.problems.append(UnusableFile(path, *key, error))
+            return None
+        except ColdObject:  # the listing did not show it
+            keys = {paths[0]: one for one, paths in self._paths.items()}
+            self._cold.update(keys[cold] for cold in find_cold(self._disk, [*keys]))
+            if key not in self._cold:
+                raise
             return None
         self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
         return segment

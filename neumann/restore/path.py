@@ -53,7 +53,7 @@ from neumann.format.limits import FEATURE_LEVEL
 from neumann.format.manifest import Archiving, Manifest
 from neumann.format.times import time_text
 from neumann.progress import Progress
-from neumann.snapshot.publish import list_published
+from neumann.snapshot.publish import list_published, table_path
 from neumann.wal.segment_file import End, SegmentScan
 
 
@@ -252,9 +252,15 @@ def _path_on(
         raise next(iter(rejected), None) or _outside(
             catalog, snapshots, stretches, f"{target.text} is before the first snapshot"
         )
-    reach = follow_log(catalog, stretches, snapshot, stop, bodies=True)
-    if not reach.complete:
-        raise _refusal(catalog, snapshots, stretches, target, reach)
+    try:
+        reach = follow_log(catalog, stretches, snapshot, stop, bodies=True)
+        if not reach.complete:
+            raise _refusal(catalog, snapshots, stretches, target, reach)
+    except ColdObject:  # a thaw takes hours, so one command must cover the log and the snapshot
+        refs = snapshot.manifest.tables if snapshot.directory else ()
+        tables = [table_path(catalog.disk, snapshot.directory, ref.digest) for ref in refs]
+        catalog.require_warm(_likely_segments(catalog, stretches, snapshot, stop), tables)
+        raise
     history = stretches[reach.number].history
     last_frame = reach.last_frame or (_last_frame(catalog, reach.parts[-1]) if reach.parts else None)
     cut = CutPoint(history, reach.cursor.index, reach.time_ns, last_frame, reach.next_frame)

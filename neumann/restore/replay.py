@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 
 from neumann.archive.catalog import Catalog, LogPart
 from neumann.archive.timelines import Stretch
-from neumann.backends.router import is_cold, require_warm
+from neumann.backends.router import find_cold, is_cold, require_warm
 from neumann.env import helpers
 from neumann.env.files import size_of
 from neumann.env.interfaces import Disk, Files
-from neumann.errors import Corrupt
+from neumann.errors import ColdObject, Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format import special as special_format
@@ -244,8 +244,12 @@ def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
     missing."""
     paths = {ref: table_path(files, directory, ref.digest) for ref in manifest.tables}
     require_warm(files, [path for path in paths.values() if is_cold(files, path)])
-    for ref, path in paths.items():
-        Table(files, path, ref).check()
+    try:
+        for ref, path in paths.items():
+            Table(files, path, ref).check()
+    except ColdObject:  # the listing did not show it
+        require_warm(files, find_cold(files, [*paths.values()]))
+        raise
 
 
 def copy_tables(

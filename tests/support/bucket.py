@@ -30,6 +30,7 @@ class Bucket(ThreadingHTTPServer):
         self.root, self.latency_s = root, latency_s
         self.environ = Store(self.server_port).environ
         self.cold: set[str] = set()
+        self.cold_class = "GLACIER"
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
         self.requests = self.open = self.peak = 0
@@ -69,7 +70,10 @@ class Bucket(ThreadingHTTPServer):
     def _describe(self, key: str) -> str:
         if key.endswith("/"):
             return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
-        size, tier = os.path.getsize(f"{self.root}/{key}"), "GLACIER" if key in self.cold else "STANDARD"
+        size, tier = (
+            os.path.getsize(f"{self.root}/{key}"),
+            self.cold_class if key in self.cold else "STANDARD",
+        )
         return f"<Contents><Key>{key}</Key><Size>{size}</Size><StorageClass>{tier}</StorageClass></Contents>"
 
 
@@ -117,7 +121,10 @@ class _Handler(BaseHTTPRequestHandler):
         data = path.read_bytes()
         headers = {"ETag": f'"{hashlib.md5(data).hexdigest()}"'}
         if self.command == "HEAD":
-            return 200, headers | ({"x-amz-storage-class": "GLACIER"} if key in bucket.cold else {}), data
+            cold = {"x-amz-storage-class": bucket.cold_class}
+            if bucket.cold_class == "INTELLIGENT_TIERING":
+                cold["x-amz-archive-status"] = "ARCHIVE_ACCESS"
+            return 200, headers | (cold if key in bucket.cold else {}), data
         bucket.downloads[key] += 1
         if key in bucket.cold:
             return _error(403, "InvalidObjectState")
