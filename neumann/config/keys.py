@@ -70,7 +70,7 @@ class NodeConfig:
     advertise: str = setting("", "host:port that peers dial; default: own entry in `peers`, or `listen`")
     admin_listen: str = setting("127.0.0.1:9090", "host:port of the HTTP server")
     peers: Mapping[str, str] = setting(
-        {}, 'nodes of the cluster as ["n1=host:7878", ...]; may include this node'
+        {}, 'nodes of the cluster as ["n1=host:7878", ...]; may include this node', reload=True
     )
 
     def __post_init__(self) -> None:

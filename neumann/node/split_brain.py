@@ -132,7 +132,7 @@ class TimelineGuard:
         own = replica.manifest.history
         params: list[object] = [replica.identity.node_id, encode(own)]
         for other in others:
-            if own.timeline < other.timeline:
+            if own.timeline < other.timeline and other.node_id in self._formation.peers:  # after a reload
                 with contextlib.suppress(NeumannError):  # the next round tells it again
                     address = self._formation.peers[other.node_id]
                     await replica.env.net.call(address, fencing.BESIDE, params, _NOTIFY_TIMEOUT_S)

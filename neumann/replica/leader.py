@@ -263,7 +263,7 @@ class Membership:
     """
 
     def __init__(self, context: Context, peers: Peers, proposer: Proposer) -> None:
-        self._config = context.config
+        self._context = context
         self._clock = context.env.clock
         self._raft = context.raft
         self._peers = peers
@@ -287,7 +287,7 @@ class Membership:
 
     def _correct_address(self) -> bool:
         """The only member may have moved. Others could not join it at its old address."""
-        own, configuration = self._config.node, self._raft.configuration
+        own, configuration = self._context.config.node, self._raft.configuration
         member = configuration.member(own.id)
         is_alone = len(configuration.members) == 1
         if not is_alone or member is None or member.address == own.advertise:
@@ -333,7 +333,7 @@ class Membership:
         again = f"{admin_command('member-add', f'{node_id}={address}')} {here}"
         if node_id in self._raft.configuration.removed:
             return f"{node_id} was removed by an operator", again
-        configured = self._config.node.peers.get(node_id)
+        configured = self._context.config.node.peers.get(node_id)
         if known is None:
             listed = configured == address
             return ("", "") if listed else (f"the leader's `peers` have no {node_id} at {address}", again)
@@ -394,7 +394,7 @@ class Membership:
         """Make learners that have caught up voters, in pairs."""
         configuration = self._raft.configuration
         caught_up = {n for n in configuration.learners if self.has_caught_up(n)}
-        if not caught_up or not self._config.raft.auto_promote:
+        if not caught_up or not self._context.config.raft.auto_promote:
             self._caught_up_since_ns = None
             return
         if self._caught_up_since_ns is None:

@@ -411,11 +411,11 @@ def test_every_key_is_described() -> None:
 
 def test_what_is_taken_and_what_waits() -> None:
     running = config.from_dict({"node": {"id": "n1"}})
-    given = config.from_dict({"node": {"id": "n1", "peers": ["n2=h2:7878"]}, "wal": {"archive_timeout": 5}})
+    given = config.from_dict({"node": {"id": "n1", "data_dir": "/moved"}, "wal": {"archive_timeout": 5}})
     changes = config.changes(running, given)
     assert changes.config == replace(running, wal=given.wal)
     assert [(c.key, c.running, c.given) for c in changes.taken] == [("[wal] archive_timeout", 60.0, 5.0)]
-    assert [c.key for c in changes.waiting] == ["[node] peers"]
+    assert [c.key for c in changes.waiting] == ["[node] data_dir"]
     assert config.changes(running, running) == (running, (), ())
 
 
