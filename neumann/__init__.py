@@ -202,6 +202,7 @@ def open(
     - `admin_listen` serves HTTP: metrics, the status page and the rows.
     - `protect` is a directory, host:path or s3:// location that continuously receives the log and backups.
       With `restore_if_missing`, an empty or outdated directory is first restored from there.
+      A cluster is restored only if all `peers` are empty.
 
     Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
     call; unless it is passed, only the writes of a store in this process. `settings` are any other keys of

@@ -33,10 +33,10 @@ from neumann.errors import (
     NotFound,
     RefusedByState,
     StorageFailed,
-    Unavailable,
     WrongHistory,
 )
 from neumann.format.rpc import error_to_wire
+from neumann.node import readiness
 from neumann.node.node import Node
 from neumann.remedy import admin_command
 from neumann.server.running import Running, running
@@ -187,25 +187,15 @@ async def _report_readiness(node: Node, applications: Applications) -> None:
             applications.announce(READY)
         else:
             applications.announce(WAITING, error_to_wire(problem))
-            await _promote_last_learner(node)
+        await _promote_last_learner(node)
         await asyncio.sleep(_READY_POLL_S if problem is None else _FORMING_POLL_S)
 
 
 def _problem(node: Node) -> NeumannError | None:
-    """Why the store is not ready. A forming cluster serves with one voter, which is too few."""
-    serves, reason, remedy = node.serving()
+    """Why the store is not ready."""
     if node.host.decision.has_backups:
         return _empty_beside_backups(node.config)
-    if not serves or node.replica is None:
-        return Unavailable(reason, remedy=remedy)
-    raft, own = node.replica.raft, node.config.node
-    voters, peers = raft.configuration.voters, {own.id, *own.peers}
-    if len(voters) // 2 < len(peers) // 2:
-        return Unavailable(
-            f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
-            remedy=f"start {', '.join(sorted(peers - set(voters)))}, or correct peers",
-        )
-    return None
+    return readiness.problem(node.host, is_embedded=True)
 
 
 async def _promote_last_learner(node: Node) -> None:
@@ -272,7 +262,7 @@ def _empty_beside_backups(config: Config) -> NeumannError:
         restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
         key_file = config.backup.encryption_key_file
         opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
-        remedy = f"stop this instance, run {opened}.{restore}, and start it again"
+        remedy += f"; or stop this instance, run {opened}.{restore}, and start it again"
     return RefusedByState(
         f"{own.data_dir} is empty, but {repository} has backups",
         remedy=f"{remedy}; a new store needs another location for protect",

@@ -59,6 +59,9 @@ def options_of(
         if shared is False or given:
             raise refusal
         shared = True  # root may attach to the owner's node process
+    if restore_if_missing and config.node.others:  # the node decides that with its peers
+        given["restore_if_missing"], restore_if_missing = True, False
+        config = config_of(data_dir, node_id, given)
     return Options(
         config,
         given,
@@ -114,12 +117,6 @@ def _check_effects(config: Config, restore_if_missing: bool) -> None:
                 raise _refusal(name, "has no effect without protect", "add protect, or remove it")
         if restore_if_missing:
             raise _refusal("restore_if_missing", "needs protect", "name the repository to restore from")
-    if restore_if_missing and node.others:
-        raise _refusal(
-            "restore_if_missing",
-            "can't be combined with peers: an empty member joins its cluster instead",
-            "after the loss of all nodes, restore one of them with neumann.Repository(...).restore(...)",
-        )
 
 
 def _changed(section: Any, default: Any) -> list[str]:

@@ -180,7 +180,6 @@ def test_another_release_replaces_the_node_process(tmp_path):
             "peers": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"},
             "listen": "127.0.0.1:1",
             "node_id": "a",
-            "protect": "backups",
             "restore_if_missing": True,
         },
         {"listen": "192.0.2.1:7878"},
