@@ -109,7 +109,8 @@ write(handles[-1])
 def work():
     threading.main_thread().join()
     write(db)
-    db.backup(SETTINGS.get("protect", "copy"))
+    os.makedirs(repository := SETTINGS.get("protect", "copy"), exist_ok=True)
+    db.backup(repository)
     write(db)
 
 threading.excepthook = lambda failure: (sys.__excepthook__(*failure[:3]), os._exit(1))
