@@ -263,10 +263,11 @@ def test_a_failed_open_leaves_no_thread_behind(tmp_path: Path) -> None:
 
 
 IN_A_CHILD = """
-import os, signal, sys, threading
+import os, signal, sys, threading, warnings
 import neumann.sync
 from neumann.errors import NeumannError
 
+warnings.filterwarnings("ignore", ".* is multi-threaded")  # since 3.12, of every fork beside a thread
 kind, where = sys.argv[1:]
 make = {"open": lambda: neumann.sync.open(where), "connect": lambda: neumann.sync.connect(where, timeout_s=3)}
 with make[kind]() as db:

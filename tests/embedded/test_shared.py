@@ -106,7 +106,8 @@ def test_workers_share_a_store_while_any_of_them_dies(tmp_path):
 
 
 FORKS = """
-import os, sys, neumann.sync
+import os, sys, warnings, neumann.sync
+warnings.filterwarnings("ignore", ".* is multi-threaded")  # since 3.12, of every fork beside a thread
 db = neumann.sync.open(sys.argv[1], shared=True)
 db.put("t", "parent", 1)
 if (child := os.fork()) == 0:
