@@ -7,7 +7,8 @@ no process ids, and notices a killed application as well as one that closes.
 Control messages are MessagePack arrays. Releases replace each other through them, so they must stay stable.
 
     to the node process     [ATTACH, identity, rank, may_replace, environment], [DETACH]
-    its reply               [ATTACHED, whether identity and environment match, whether the identity does], or
+    its reply               [ATTACHED, whether identity and environment match, whether the application has
+                            fewer credentials, whether the identity matches], or
                             [OUTDATED, its ports, whether it has applications]
     then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
                             [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
@@ -48,6 +49,8 @@ CLOSE_S = 60.0
 
 _POLL_S = 0.02
 _RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
+_DEFER_S = 2.0
+"""How long an application with fewer credentials than the node process leaves its restart to the others."""
 _CRASHES_MAX = 3
 _STDERR_BYTES_MAX = 1 << 20
 _DETACH_FROM_PARENT = "import os; os.fork() and os._exit(0); "
@@ -91,6 +94,7 @@ class Claim:
     If `identity` (release and settings) differs from the running process's, the higher `rank` wins. Ranks
     never change, so old and new workers can't replace each other's process in a loop. Another `environment`
     (interpreter and credentials) takes effect only when the applications with the running one have left.
+    It begins with the number of credentials, in three digits.
 
     The `main` of `module` runs the node. It reads `request` on standard input, followed by whether no
     application has the store open. Its `check` tests a request beside a running node. Without a module the
@@ -122,7 +126,7 @@ class Attachment:
         self._data_dir = data_dir
         self._claim = claim
         self._has_run = not is_first
-        self._is_own = self._is_upload_due = False
+        self._is_own = self._is_upload_due = self._defers = False
         self._root_refusal = refusal_of_root(data_dir)  # root only attaches to another user's node process
         self._outdated: list[Any] | None = None  # the fields of the last reply, if it was OUTDATED
         self._presence: io.FileIO | None = None
@@ -262,8 +266,10 @@ class Attachment:
         self._is_own = kind == ATTACHED and fields[0]
         if kind == OUTDATED:
             self._outdated = fields or [None, True]
-        elif kind == ATTACHED and refusal is not None and claim.rank[0] > 0 and not fields[-1]:
-            raise refusal  # its settings would have no effect
+        elif kind == ATTACHED:
+            self._defers = any(fields[1:-1])
+            if refusal is not None and claim.rank[0] > 0 and not fields[-1]:
+                raise refusal  # its settings would have no effect
         return messages if kind == ATTACHED else None
 
     def _receive(self, control: socket.socket) -> Iterator[Any]:
@@ -292,9 +298,10 @@ class Attachment:
         try:
             is_starter = has_spawned = False
             may_replace = is_in_use = self._has_run
+            start_s = time.monotonic() + (_DEFER_S if self._defers else 0)
             while not self._leaving.is_set():
                 self._claim.directory.check(self._data_dir)
-                is_starter = is_starter or try_lock(start_lock.fileno())
+                is_starter = is_starter or (time.monotonic() >= start_s and try_lock(start_lock.fileno()))
                 if (messages := self._greet(may_replace=is_starter and may_replace)) or has_spawned:
                     return messages
                 if is_starter and self._outdated and not may_replace:

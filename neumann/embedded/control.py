@@ -95,7 +95,8 @@ class Applications(logging.Handler):
             self._linger.cancel()
         elif self._linger.cancelled():  # only scripts kept it running
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
-        connection.send([ATTACHED, self._is_own(connection), identity == self._identity])
+        has_fewer = (environment or "")[:3] < (self._environment or "")[:3]
+        connection.send([ATTACHED, self._is_own(connection), has_fewer, identity == self._identity])
         if self.reload is not None and identity == self._identity:  # `open` returns after it
             self.reload().add_done_callback(lambda _: connection.send(self._state))
         else:

@@ -187,13 +187,17 @@ def _claim(options: Options) -> Claim:
 
 
 def _environment(options: Options) -> str:
-    """A digest of the interpreter and the credentials that a node process would get from this process."""
+    """The number of credentials that a node process would get from this process, and a digest of them and
+    of the interpreter."""
     code = [os.path.realpath(path) for path in (sys.prefix, sys.executable or "/", __file__)]
     variables = sorted(item for item in os.environ.items() if item[0].startswith(_VARIABLES))
     digest = hashlib.sha256(ascii((code, variables if options.settings else ())).encode())
+    count = 0
     if options.config.backup.protect:
+        count = len(variables)
         files = [os.path.expanduser(os.environ.get(*item)) for item in _CREDENTIAL_FILES.items()]
         for path in (*files, options.config.backup.encryption_key_file):
             with contextlib.suppress(OSError, Corrupt):  # the node reports a file that it needs
                 digest.update(read_file(RealDisk(), path))
-    return digest.hexdigest()
+                count += 1
+    return f"{count:03}{digest.hexdigest()}"

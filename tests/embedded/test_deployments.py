@@ -7,6 +7,7 @@ import signal
 import socket
 import ssl
 import tempfile
+import time
 import venv
 from pathlib import Path
 
@@ -51,6 +52,25 @@ def test_new_credentials_take_effect_when_the_old_workers_have_left(tmp_path):
             assert new("db.get('t', 'before').value") == 1
             assert node_has(data, "AWS_ACCESS_KEY_ID=NEW")
             new("db.close()")
+
+
+def test_a_job_without_credentials_leaves_the_restart_to_the_worker(tmp_path):
+    data, settings = tmp_path / "data", {"protect": tmp_path / "repo"}
+    with (
+        App(data, before=variable("AWS_SECRET_ACCESS_KEY", "WORKER"), **settings).opened() as worker,
+        App(
+            data, before="import os; os.environ.pop('AWS_SECRET_ACCESS_KEY', '')", **settings
+        ).opened() as job,
+    ):
+        worker.process.send_signal(signal.SIGSTOP)
+        os.kill(node_pid(data), signal.SIGKILL)
+        until(lambda: not is_running(data), "the node process has ended")
+        time.sleep(0.2)  # a head start for the job
+        worker.process.send_signal(signal.SIGCONT)
+        job("db.put('t', 'k', 1)")
+        assert node_has(data, "AWS_SECRET_ACCESS_KEY=WORKER")
+        job("db.close()")
+        worker("db.close()")
 
 
 @pytest.mark.slow
