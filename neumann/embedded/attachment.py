@@ -36,6 +36,7 @@ from neumann.env.child import python_command, start_helper
 from neumann.env.disk import RealDisk, exists
 from neumann.env.lock import lock_shared, try_lock, try_lock_directory
 from neumann.env.owner import refusal_of_root
+from neumann.env.threads import start_thread
 from neumann.errors import NeumannError, RefusedByState, Unavailable, directory_lost
 from neumann.format import rpc
 from neumann.format.names import Paths
@@ -135,7 +136,11 @@ class Attachment:
         self._leaving = threading.Event()
         self._thread = threading.Thread(target=self._supervise, name="neumann.shared", daemon=True)
         _attachments.add(self)
-        self._thread.start()
+        try:
+            start_thread(self._thread)
+        except Unavailable:
+            _attachments.discard(self)
+            raise
 
     @property
     def has_ended(self) -> bool:

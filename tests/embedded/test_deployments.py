@@ -7,6 +7,7 @@ import signal
 import socket
 import ssl
 import tempfile
+import threading
 import time
 import venv
 from pathlib import Path
@@ -292,3 +293,14 @@ def test_root_only_attaches_to_the_node_of_another_user(foreign):
             with pytest.raises(NeumannError):
                 script.get("t", "k")
             assert node_pid(foreign) == first
+
+
+async def test_an_open_that_gets_no_thread_is_refused(tmp_path):
+    store = neumann.open(tmp_path, shared=True)
+    before = threading.stack_size(1 << 60)
+    try:
+        with pytest.raises(Unavailable):
+            await store
+    finally:
+        threading.stack_size(before)
+    assert not list(tmp_path.iterdir())
