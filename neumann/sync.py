@@ -26,6 +26,7 @@ import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
 from neumann.client.blocking_rows import BlockingRows
 from neumann.client.rows import Operation, keeping
+from neumann.config import SecurityConfig
 from neumann.embedded import sharing
 from neumann.env.loop_thread import Caller, LoopThread, Turns
 from neumann.env.mutex import Mutex
@@ -290,7 +291,7 @@ def open(
         try:
             was_open = handle._owner._thread is not None
             handle._running_thread()
-            if was_open and opened._options.config.security.tls_cert_file:
+            if was_open and opened._options.config.security != SecurityConfig():
                 handle._run(_attach_once(opened))
         except BaseException as error:
             handle.__exit__(type(error), error)
@@ -299,7 +300,7 @@ def open(
 
 
 async def _attach_once(store: SharedStore) -> None:
-    """The node reads its certificates again for each application that attaches."""
+    """The node reads its certificates and token files again for each application that attaches."""
     async with store:
         pass
 

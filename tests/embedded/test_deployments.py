@@ -124,6 +124,17 @@ def test_every_open_reads_the_certificates_again(tmp_path):
             assert node_pid(tmp_path / "data") == first
 
 
+def test_every_open_reads_the_token_file_again(tmp_path):
+    listen, token_file = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "token"
+    token_file.touch(0o600)
+    token_file.write_text("a" * 40)
+    with neumann.sync.open(tmp_path / "data", listen=listen, token_file=token_file):
+        token_file.write_text("b" * 40)
+        neumann.sync.open(tmp_path / "data", listen=listen, token_file=token_file).close()
+        with neumann.sync.connect(listen, token="b" * 40) as client:
+            client.put("t", "k", 1)
+
+
 def test_a_refused_open_leaves_the_node_running(tmp_path):
     data, listen = tmp_path / "data", f"127.0.0.1:{free_ports(1)[0]}"
     with neumann.sync.open(tmp_path / "other", protect=tmp_path / "repo") as other:
