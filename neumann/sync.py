@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
+    from neumann.format.status import Status
 
 __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store", "connect", "open"]
 
@@ -105,8 +106,15 @@ class Store(BlockingRows):
     backup = _blocking(neumann.Store.backup)
     restore_point = _blocking(neumann.Store.restore_point)
     wait_protected = _blocking(neumann.Store.wait_protected)
-    status = _blocking(neumann.Store.status)
     index = _blocking(neumann.Store.index)
+
+    def status(self) -> Status:
+        """See neumann.Store.status. As a client's first call, it does not wait for a leader."""
+        with self._opening:
+            if self._thread is None and not self._is_closed and type(self._store) is Client:
+                self._thread = LoopThread("neumann.sync")
+                atexit.register(self.close)
+        return self._run(self._store.status())
 
     def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""

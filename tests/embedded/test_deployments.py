@@ -315,3 +315,12 @@ async def test_an_open_that_gets_no_thread_is_refused(tmp_path):
     finally:
         threading.stack_size(before)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_new_client_reports_a_cluster_without_a_quorum(tmp_path):
+    settings = cluster_settings("a", "b", "c")["a"]
+    with (
+        neumann.sync.open(tmp_path, wait_s=0, **settings),
+        contextlib.closing(neumann.sync.connect(settings["listen"])) as client,
+    ):
+        assert client.status().verdict == "DOWN"
