@@ -58,11 +58,13 @@ def give_to_owner(root: str) -> None:
 def refusal_of_root(root: str) -> RefusedByState | None:
     """The error if this process is root and the store is another user's, whom its files would lock out.
 
-    A store that root has created stays root's in any directory, such as a container's bind mount."""
+    A store that root has created stays root's in any directory. A new one is refused only if the directory's
+    owner has an account here, which the owner of a container's bind mount has not."""
     if os.geteuid() != 0:
         return None
-    owners = _owners(names.Paths(root).identity, local.run_directory(root)) or _owners(root)
-    if not (uid := max(owners, default=0)):
+    owners = _owners(names.Paths(root).identity, local.run_directory(root))
+    uid = max(owners or filter(_is_local_user, _owners(root)), default=0)
+    if not uid or _owner_of_new_files(root) == uid:
         return None
     return RefusedByState(
         f"{root} belongs to user {uid}, who could not use the files that root would create in it",
@@ -70,6 +72,23 @@ def refusal_of_root(root: str) -> RefusedByState | None:
         f"user (gunicorn: without --preload); if only root uses it: chown -R root {shlex.quote(root)}",
         detail={"data_dir": root, "owner": uid},
     )
+
+
+def _is_local_user(uid: int) -> bool:
+    import pwd  # not on Windows
+
+    with contextlib.suppress(KeyError):
+        return bool(pwd.getpwuid(uid))
+    return False
+
+
+def _owner_of_new_files(directory: str) -> int:
+    """Not root where the file system maps users, as NFS and the shared folders of virtual machines do."""
+    import tempfile
+
+    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
+        return os.fstat(file.fileno()).st_uid
+    return 0
 
 
 def _owners(*paths: str) -> list[int]:

@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import ssl
+import sys
 import tempfile
 import threading
 import time
@@ -275,12 +276,22 @@ def test_root_runs_no_node_in_the_directory_of_another_user(foreign, settings):
 
 
 def test_a_store_that_root_has_created_stays_usable_in_any_directory(foreign):
-    os.chown(foreign, 0, 0)
+    os.chown(foreign, 54_321, 54_321)  # as in a container, where the host's user has no account
     with neumann.sync.open(foreign) as db:
         db.put("t", "k", 1)
     os.chown(foreign, NOBODY, NOBODY)
     with neumann.sync.open(foreign) as db:
         assert db.get("t", "k").value == 1
+
+
+def test_root_is_not_refused_where_its_files_get_the_directorys_owner(foreign):
+    code = f"""
+import ctypes, pwd, sys, tempfile, neumann
+neumann.open(sys.argv[1] + '/new')  # imports, while this process may still read its files
+ctypes.CDLL(None).setfsuid({NOBODY})  # what root_squash does
+assert isinstance(neumann.open(sys.argv[1], shared=False), neumann.EmbeddedStore)
+"""
+    must([sys.executable, "-c", code, foreign])
 
 
 def test_root_only_attaches_to_the_node_of_another_user(foreign):
