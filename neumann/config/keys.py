@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from ipaddress import IPv6Address
 from typing import Any
 
@@ -257,9 +257,6 @@ class BackupConfig:
         "directory, host:path or s3:// where the cluster archives its log and stores its automatic backups",
         reload=True,
     )
-    restore_if_missing: bool = setting(
-        False, "restore the latest state from `protect` when every node in `peers` reports that it has none"
-    )
     backup_every: float = setting(
         86_400.0,
         "time between the backups that the leader takes, verifies and expires with `protect`; 0: none",
@@ -293,10 +290,22 @@ class BackupConfig:
     )
     keep_weekly_days: int = setting(365, "days for which `expire` keeps one backup a week", reload=True)
     keep_min: int = setting(1, "verified backups to keep, regardless of age", reload=True)
+    restore_if_missing: bool = setting(
+        False, "restore the latest state from `protect` when every node in `peers` reports that it has none"
+    )
 
     def __post_init__(self) -> None:
         if not self.repo:
             object.__setattr__(self, "repo", self.protect)
+
+
+def _unpickle_section(self: Any, values: list[object]) -> None:
+    """A running 0.3.0 sends its helpers the keys by position. Add new keys at the end of their section."""
+    for position, key in enumerate(fields(self)):
+        object.__setattr__(self, key.name, values[position] if position < len(values) else key.default)
+
+
+BackupConfig.__setstate__ = _unpickle_section  # type: ignore[attr-defined]  # 3.11.2 replaces a method
 
 
 @dataclass(frozen=True, slots=True)

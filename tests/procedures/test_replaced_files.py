@@ -6,6 +6,7 @@ them, and finds this release's modules when it imports one for the first time.
 
 import json
 import os
+import pickle
 import shutil
 import signal
 import sys
@@ -14,6 +15,7 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.config import BackupConfig, Config
 from tests.procedures.test_upgrade import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
@@ -57,7 +59,21 @@ def test_pickled_jobs_and_results_have_the_fields_of_0_3_0(old):
         json.loads(must([sys.executable, "-P", "-c", _PICKLED], {"PYTHONPATH": str(directory)}))
         for directory in (old.directory, ROOT)
     )
+    config = dict(now["neumann.protection.jobs.TakeBackup"])["config"][0]
+    assert dict(config)["backup"][0].pop()[0] == "restore_if_missing"  # see the next test
     assert len(before) == 8 and now == before
+
+
+def test_a_configuration_pickled_by_0_3_0_keeps_its_values(old):
+    script = """
+import pickle
+from neumann.config import BackupConfig, Config
+print(pickle.dumps(Config(backup=BackupConfig(protect="/repository", keep_min=3))).hex())
+"""
+    pickled = must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)})
+    assert pickle.loads(bytes.fromhex(pickled)) == Config(
+        backup=BackupConfig(protect="/repository", keep_min=3)
+    )
 
 
 def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
