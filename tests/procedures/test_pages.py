@@ -10,6 +10,7 @@ EXECUTED = {
     "guides/embedding.md": {"python"},  # tests/embedded/test_pages.py
     "guides/frameworks.md": {"python"},  # tests/test_contrib.py
     "guides/http.md": {"console", "sh"},  # test_http_page.py
+    "guides/import-and-export.md": {"console"},  # test_import_page.py
     "guides/standard-tools.md": {"console", "toml"},  # test_procedures_page.py
     "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
     "runbook.md": {"console"},  # test_runbook_page.py

@@ -1,0 +1,27 @@
+"""Runs the commands of docs/guides/import-and-export.md on one node."""
+
+from __future__ import annotations
+
+from tests.support.cluster import Cluster
+from tests.support.pages import DOCS, blocks
+from tests.support.site import Site
+
+PAGE = DOCS / "guides/import-and-export.md"
+
+
+def test_the_commands(tmp_path):
+    site = Site(tmp_path, PAGE, {})
+    site.cluster = Cluster(tmp_path, ["n1"])
+    try:
+        site.cluster.start("--bootstrap")
+        cities = {"berlin": {"country": "DE"}, "rome": {"country": "IT"}}
+        for key, value in cities.items():
+            site.put(key, value)
+        for block in blocks(PAGE):
+            site.section(block.section)
+        assert not site.problems, "\n".join(site.problems)
+        for table in ("towns", "places"):
+            rows = site.cluster["n1"].must_request("GET", f"/kv/{table}")["rows"]
+            assert {row["key"]: row["value"] for row in rows} == cities
+    finally:
+        site.close()
