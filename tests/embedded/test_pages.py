@@ -1,4 +1,4 @@
-"""The examples of docs/guides/embedding.md, and the one that opens the README."""
+"""The examples of docs/guides/embedding.md, and the README's cluster."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ def test_block(block, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_first_example_of_the_readme(tmp_path):
+def test_the_cluster_of_the_readme(tmp_path):
     assert run_readme_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3

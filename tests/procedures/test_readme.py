@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from tests.procedures import readme
 from tests.procedures.readme import ROOT
 from tests.support import programs
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, must
 
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
@@ -31,6 +32,13 @@ def commands() -> list[str]:
     texts = [block.text for block in readme.blocks("sh") if block.section not in ELSEWHERE]
     lines = [line.partition("#")[0].strip() for text in texts for line in text.splitlines()]
     return [line for line in lines if line]
+
+
+def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
+    """Also in a second run, which finds the directories of the first."""
+    program = next(readme.blocks("python")).text
+    for _ in range(2):
+        assert must(["env", "-C", tmp_path, sys.executable, "-c", program]) == "{'country': 'DE'}\n"
 
 
 def test_the_two_commands_are_there() -> None:

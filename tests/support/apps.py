@@ -74,14 +74,15 @@ def cluster_settings(*names):
 
 
 def run_readme_cluster(python, root, repository):
-    """Run the first example of the README three times at once, on loopback. Returns what each one printed.
+    """Run the README's cluster example three times at once, on loopback. Returns what each one printed.
 
     Each waits for the others before it closes the store, as a service would stay up."""
-    program = next(blocks(DOCS.parent / "README.md")).text.replace("s3://backups/app", str(repository))
+    [program] = [block.text for block in blocks(DOCS.parent / "README.md") if block.section == "A cluster"]
+    program = program.replace("s3://backups/app", str(repository))
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
     assert "10.0.0" not in program
-    program = program.replace(".value)\n", ".value, flush=True)\n        input()\n")
+    program = program.replace(".value)\n", ".value, flush=True)\n    input()\n")
     with contextlib.ExitStack() as stack:
         processes = []
         for name in "abc":
