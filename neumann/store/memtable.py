@@ -9,19 +9,69 @@ While it is active, only the event loop writes. Once frozen, it never changes. A
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
+from collections.abc import Iterator, Sequence
+from itertools import islice
 from operator import itemgetter
 
 from neumann.env.mutex import Mutex
 from neumann.format.command import decode_body
 from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
-from neumann.format.table import NO_ROWS, Columns
+from neumann.format.table import Columns
 from neumann.machine.apply import Rows, derive_rows
 
 _RUN_ROWS = 2000
+_SCAN_RUN_ROWS_MIN, _SCAN_RUN_ROWS_MAX = 32, 512
+
+
+class KeyOrder:
+    """The sorted keys of one memtable. Scans maintain them, so a write pays nothing.
+
+    A memtable never removes a key, and a dictionary keeps the order of insertion. So the length of the sorted
+    list tells which keys it lacks. A list is never changed, only replaced, so threads need no lock: a lost
+    update only repeats some work.
+    """
+
+    def __init__(self) -> None:
+        self._keys: list[str] = []
+
+    def runs(self, rows: Rows, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:
+        """The rows of [start, stop) as a source for `merge`. The first runs are short, as most scans are.
+
+        `rows` is the frozen memtable, or a copy of the active one from any time."""
+        keys, size = self._including(rows), _SCAN_RUN_ROWS_MIN
+        low, high = bisect_left(keys, start), len(keys) if stop is None else bisect_left(keys, stop)
+        while low < high:
+            size = min(size, high - low)
+            if reverse:
+                run, high = keys[high - size : high], high - size
+            else:
+                run, low = keys[low : low + size], low + size
+            if len(keys) > len(rows):  # a newer copy was scanned before this one
+                run = [key for key in run if key in rows]
+            if run:
+                yield _columns(rows, run)
+            size = min(2 * size, _SCAN_RUN_ROWS_MAX)
+
+    def _including(self, rows: Rows) -> list[str]:
+        known = self._keys
+        if len(known) >= len(rows):
+            return known
+        added = sorted(islice(reversed(rows), len(rows) - len(known)))
+        if 16 * len(added) > len(known):  # comparing every key is cheaper than so many searches
+            keys = sorted(known + added)
+        else:
+            keys, low = [], 0
+            for key in added:
+                high = bisect_left(known, key, low)
+                keys += known[low:high]
+                keys.append(key)
+                low = high
+            keys += known[low:]
+        self._keys = max(self._keys, keys, key=len)
+        return keys
 
 
 class Memtable:
@@ -35,6 +85,7 @@ class Memtable:
         self.skipped: list[int] = []
         self.size_bytes = 0
         self.is_read = False
+        self.order = KeyOrder()
         self._rows: Rows = {}
         self._unread: deque[tuple[Frame, Sequence[int]]] = deque()
         self._mutex = Mutex()
@@ -71,6 +122,7 @@ class FrozenMemtable:
         self.time_ns = time_ns
         self.skipped = memtable.skipped
         self.size_bytes = memtable.size_bytes
+        self.order = memtable.order
         self._memtable = memtable
 
     @property
@@ -82,20 +134,9 @@ class FrozenMemtable:
     def rows(self) -> Rows:
         return self._memtable.rows
 
-    @cached_property
-    def columns(self) -> Columns:
-        """All rows in order. They are sorted at the first call."""
-        return sorted_columns(self.rows)
-
-
-def sorted_columns(rows: Rows, keys: Iterable[str] | None = None) -> Columns:
-    """The rows of a dictionary in key order; with `keys`, only those."""
-    in_order = sorted(rows if keys is None else keys)
-    return _columns(rows, in_order) if in_order else NO_ROWS
-
 
 def sorted_runs(rows: Rows) -> Iterator[Columns]:
-    """The same in runs that fit into the processor's cache. That makes writing them a third faster."""
+    """All rows in key order. Runs that fit into the processor's cache are written a third faster."""
     keys = sorted(rows)
     for start in range(0, len(keys), _RUN_ROWS):
         yield _columns(rows, keys[start : start + _RUN_ROWS])

@@ -153,7 +153,7 @@ class LsmTree:
         """
         active, frozen, tables = self._levels
         skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
-        return View(active.rows.copy(), frozen, tables, skipping)
+        return View(active.rows.copy(), frozen, tables, skipping, active.order)
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""

@@ -7,20 +7,17 @@ in the meantime. Rows come in key order; a scan never returns tombstones.
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from functools import cached_property
 from typing import NamedTuple
 
 from neumann.format.checksum import DIGEST_BYTES
 from neumann.format.command import prefix_end, row_key, split_row_key, table_end
 from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
-from neumann.store.memtable import FrozenMemtable, sorted_columns
+from neumann.store.memtable import FrozenMemtable, KeyOrder
 from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
 from neumann.store.table_reader import Table
 
-_MEMTABLE_RUN_ROWS = 512
 _SHORT_SCAN_ROWS = 1000
 """Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
 
@@ -48,12 +45,13 @@ class View:
         frozen: Sequence[FrozenMemtable],
         tables: Sequence[Table],
         skipping: Skipping | None = None,
+        order: KeyOrder | None = None,
     ) -> None:
         self._newest = newest
         self._frozen = frozen
         self._tables = tables
         self._skipping = skipping
-        self._is_first_scan = True
+        self._order = order or KeyOrder()
 
     def get(self, row: str) -> Version | None:
         """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
@@ -136,21 +134,9 @@ class View:
             digest.update(content_bytes(run))
         return digest.digest()
 
-    @cached_property
-    def _newest_columns(self) -> Columns:
-        return sorted_columns(self._newest)
-
-    def _newest_between(self, start: str, stop: str | None) -> Columns:
-        """At least the active memtable's rows of [start, stop). Most views serve a single scan, which should
-        not pay for sorting other tables' rows. Further scans share one sorted copy of all rows."""
-        is_first, self._is_first_scan = self._is_first_scan, False
-        if not is_first or stop is None:
-            return self._newest_columns
-        return sorted_columns(self._newest, [key for key in self._newest if start <= key < stop])
-
     def _runs(self, start: str, stop: str | None, reverse: bool, blocks_per_read: int) -> Iterator[Columns]:
-        memtables = (self._newest_between(start, stop), *(frozen.columns for frozen in self._frozen))
-        sources = [_memtable_runs(rows, start, stop, reverse) for rows in memtables if rows.keys]
+        memtables = [(self._order, self._newest), *((frozen.order, frozen.rows) for frozen in self._frozen)]
+        sources = [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
         skipping = self._skipping
         if skipping is None:
             sources += [table.chunks(start, stop, reverse, blocks_per_read) for table in self._tables]
@@ -207,13 +193,3 @@ def scan_range(table: str, start: str, stop: str, prefix: str) -> tuple[str, str
     """The first row address of a scan, and its exclusive end. An empty `stop` or `prefix` sets no bound."""
     ends = [row_key(table, key) for key in (stop, prefix_end(prefix)) if key]
     return row_key(table, max(start, prefix)), min(ends, default=table_end(table))
-
-
-def _memtable_runs(rows: Columns, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:
-    low = bisect_left(rows.keys, start)
-    high = len(rows.keys) if stop is None else bisect_left(rows.keys, stop)
-    for position in range(low, high, _MEMTABLE_RUN_ROWS):
-        first, end = position, min(position + _MEMTABLE_RUN_ROWS, high)
-        if reverse:
-            first, end = low + high - end, low + high - first
-        yield rows.cut(first, end)

@@ -107,7 +107,7 @@ async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
 
 @simulated
 async def test_waiting_costs_no_scans(connect):
-    """A scan sorts the memtable. When every waiter scanned at every poll, 1,500 of them stopped the queue."""
+    """When every waiter scanned at every poll, 1,500 of them stopped the queue."""
     waiters, scans = connect(), []
 
     async def counted(real, *arguments):

@@ -69,7 +69,8 @@ def keys(table, numbers):
 @pytest.mark.parametrize("seed", range(8))
 def test_scans_equal_the_model_while_ranges_are_deleted_and_refilled(tmp_path, monkeypatch, seed, level):
     monkeypatch.setattr(view, "TOMBSTONES_MIN", 1)
-    monkeypatch.setattr(view, "_MEMTABLE_RUN_ROWS", 4)
+    monkeypatch.setattr("neumann.store.memtable._SCAN_RUN_ROWS_MIN", 2)
+    monkeypatch.setattr("neumann.store.memtable._SCAN_RUN_ROWS_MAX", 4)
     rng, modeled = random.Random(seed), Modeled(tmp_path, level)
     every, views = keys("t", range(150)), []
     for _ in range(150):

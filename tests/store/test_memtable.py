@@ -13,6 +13,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.machine.apply import Rows, apply_data
 from neumann.machine.state import MachineState
 from neumann.store.memtable import FrozenMemtable, Memtable
+from neumann.store.view import View
 from tests.support.rows import manifest_of
 
 
@@ -55,7 +56,7 @@ def test_the_first_reader_finds_every_row(seed: int) -> None:
             assert memtable.rows == rows
     frozen = FrozenMemtable(memtable, state.applied, 1)
     assert frozen.is_read == (read_from < 20)
-    assert frozen.rows == rows and list(frozen.columns.keys) == sorted(rows)
+    assert frozen.rows == rows and View({}, [frozen], ()).scan() == sorted(rows.items())
 
 
 def test_io_threads_read_while_the_event_loop_writes() -> None:

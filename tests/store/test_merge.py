@@ -9,9 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from neumann.format.table import Columns
-from neumann.store.memtable import sorted_columns
 from neumann.store.merge import merge
-from tests.support.rows import Rows, in_order, live, pairs, some_rows
+from tests.support.rows import Rows, in_order, live, pairs, some_rows, sorted_columns
 
 
 def cut(rng: random.Random, rows: Rows, reverse: bool) -> Iterator[Columns]:

@@ -24,10 +24,9 @@ from neumann.format.table import (
     fingerprints_of,
 )
 from neumann.store.cache import BlockCache
-from neumann.store.memtable import sorted_columns
 from neumann.store.table_reader import COLD, PeekResult, Table
 from neumann.store.table_writer import write_runs
-from tests.support.rows import Rows, in_order, pairs, some_rows
+from tests.support.rows import Rows, in_order, pairs, some_rows, sorted_columns
 from tests.support.tables import write_table
 
 DISK = RealDisk()

@@ -29,6 +29,12 @@ def some_rows(rng: random.Random, count: int, revision: int = 1, deleted: float 
     return rows
 
 
+def sorted_columns(rows: Rows) -> Columns:
+    """All rows as one run."""
+    keys = sorted(rows)
+    return Columns(keys, *(tuple(rows[key][field] for key in keys) for field in range(3)))
+
+
 def in_order(rows: Rows) -> list[tuple[str, Version]]:
     return sorted(rows.items())
 
