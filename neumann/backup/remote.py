@@ -15,7 +15,7 @@ from neumann.snapshot.transfer import CHUNK_BYTES_MAX
 Operation = Callable[[str, Mapping[str, object]], Mapping[str, Any]]
 """Runs the operation of node/admin.py with this name and these inputs, and blocks until it has a result."""
 
-_POLL_S = 0.2
+_POLL_S_MIN, _POLL_S_MAX, _POLL_GROWTH = 0.02, 0.5, 1.1
 _PAUSE_FACTOR, _PAUSE_S_MAX = 4, 1.0
 
 
@@ -32,12 +32,13 @@ class RemoteCluster:
         return _SnapshotFiles(self._run, snapshot_id)
 
     def count(self, snapshot_id: str) -> RowCount:
-        while (count := self._run("snapshot_content", {"id": snapshot_id}))["rows"] is None:
-            sleep(_POLL_S)
+        pause_s = _POLL_S_MIN
+        while (count := self._run_without("wait", "snapshot_content", id=snapshot_id))["rows"] is None:
+            sleep(pause_s := min(_POLL_S_MAX, _POLL_GROWTH * pause_s))
         return RowCount(count["rows"], count["content_digest"], count["node_id"])
 
     def info(self) -> Mapping[str, object]:
-        return self._run("cluster_info", {})
+        return self._run_without("count", "cluster_info")
 
     def has_log_point(self, point: LogPoint) -> bool | None:
         try:
@@ -51,6 +52,13 @@ class RemoteCluster:
             return False
         self._run("archive_flush", {})
         return True
+
+    def _run_without(self, flag: str, operation: str, **inputs: object) -> Mapping[str, Any]:
+        """Turn off the part of an operation that could outlast the caller's timeout in a large store."""
+        try:
+            return self._run(operation, {**inputs, flag: False})
+        except BadInput:  # a node before release 0.4.0 does not know the flag
+            return self._run(operation, inputs)
 
 
 class _SnapshotFiles:

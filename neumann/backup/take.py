@@ -48,7 +48,7 @@ class Cluster(admission.Writer, Protocol):
         """Wait until a member has counted the rows of that snapshot."""
 
     def info(self) -> Mapping[str, object]:
-        """The response of `GET /admin/cluster`."""
+        """The response of `GET /admin/cluster`. Its `rows` may be None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ def take_backup(
         "created_ns": clock.wall_ns(),
     }
     repository.write_record(BACKUP, snapshot_id, record)
-    _describe_cluster(repository, info, config)
+    _describe_cluster(repository, {**info, "rows": count.rows}, config)
     archived = _flush_archive(cluster, manifest)
     has_log = archived and _check_log_reaches(repository, manifest)
     note_log(repository)

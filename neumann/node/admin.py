@@ -226,10 +226,12 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
     return report | {"served_by": host.config.node.id}  # `node_id` is the leader's
 
 
-@operation("cluster_info", "metrics", "GET /admin/cluster")
+@operation("cluster_info", "metrics", "GET /admin/cluster", query=[Flag("count", default=True)])
 async def get_cluster(admin: Admin, inputs: Inputs) -> Result:
-    """The output of neumann-admin cluster-info."""
+    """The output of neumann-admin cluster-info. It reads every row; with ?count=false, `rows` is null."""
     replica = admin.host.running_replica()
+    if not inputs["count"]:
+        return status.cluster_info(replica, 0) | {"rows": None}
     rows, _ = await admin.scans.count()
     return status.cluster_info(replica, rows)
 
@@ -314,11 +316,11 @@ async def get_snapshot(admin: Admin, inputs: Inputs) -> Result:
     return listing.detail(await admin.read_snapshots(published.find, inputs["id"]))
 
 
-@operation("snapshot_content", "backup", "GET /admin/snapshots/{id}/content", _ID)
+@operation("snapshot_content", "backup", "GET /admin/snapshots/{id}/content", _ID, query=[_WAIT])
 async def get_content(admin: Admin, inputs: Inputs) -> Result:
     """Its row count and content digest, computed by another member if there is one. `rows` is null while the
-    count is running: repeat the request."""
-    return await admin.counts.poll(inputs["id"])
+    count is running: repeat the request. It waits up to 5 s for the count, unless ?wait=false."""
+    return await admin.counts.poll(inputs["id"], wait=inputs["wait"])
 
 
 @operation(

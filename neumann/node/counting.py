@@ -16,7 +16,7 @@ from neumann.restore.replay import COUNT
 
 METHOD = "snapshot.count"
 _TIMEOUT_S = 3600.0
-_ANSWER_S = 5.0
+_WAIT_S = 5.0
 _KEPT = 8
 
 
@@ -27,16 +27,16 @@ class SnapshotCounts:
         self._host = host
         self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
 
-    async def poll(self, snapshot_id: str) -> dict[str, Any]:
+    async def poll(self, snapshot_id: str, *, wait: bool = True) -> dict[str, Any]:
         """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
-        again."""
+        again. With `wait`, it first waits some seconds for the result."""
         task = self._asked.get(snapshot_id)
         if task is None:
             while len(self._asked) >= _KEPT:
                 self._asked.pop(next(iter(self._asked))).cancel()
             task = asyncio.get_running_loop().create_task(self._count(snapshot_id))
             self._asked[snapshot_id] = task
-        await asyncio.wait({task}, timeout=_ANSWER_S)
+        await asyncio.wait({task}, timeout=_WAIT_S if wait else 0)
         if not task.done():
             return {"id": snapshot_id, "rows": None, "content_digest": None, "node_id": None}
         if task.cancelled() or task.exception() is not None:

@@ -77,4 +77,5 @@ def _over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Map
         data, size = node.read(path, first, first + inputs["length"] - 1)
         return {"data": data, "size": size}
     method, path = _ROUTES[operation].format_map(inputs).split()
-    return dict(node.request(method, path).body)
+    flags = {name: value for name, value in inputs.items() if isinstance(value, bool)}
+    return dict(node.request(method, path, params=flags).body)
