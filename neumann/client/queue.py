@@ -194,7 +194,7 @@ class Delivery(Lock):
         taken = row.value | self._policy | {"attempts": job.attempts}
         timer, sent_s = self._timer(job.id, self._ttl, self._ttl), loop.time()
         lease = Put(LEASES, job._key, job.attempts, expires_in=self._ttl)
-        claim = [Delete(DUE, row.key, row.revision), Put(TAKEN, job._key, taken), timer, lease]
+        claim = Delete(DUE, row.key, row.revision), Put(TAKEN, job._key, taken), timer, lease
         self._name, self._number = job._key, await self._commit(claim)
         self._extend(sent_s)
         if loop.time() >= self._expires_s - self._ttl / 2:  # the response was late
