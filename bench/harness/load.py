@@ -30,7 +30,7 @@ class Missing(Exception):
 class Load:
     """A closed loop: `connections` x `outstanding` operations of `kind` in flight.
 
-    `kind` is put, get, mixed (a random choice for each operation) or bulk.
+    `kind` is put, get, mixed (a random choice for each operation) or bulk; for etcd also transfer or queue.
     """
 
     kind: str

@@ -45,7 +45,8 @@ func main() {
 	warmup := flag.Float64("warmup", 1, "time before that, not counted")
 	seed := flag.Int64("seed", 1, "of the drawn keys")
 	flag.StringVar(&load.kind, "workload", "put",
-		"fill: each key once; put, get: drawn keys; mixed: either; bulk: batches of drawn keys")
+		"fill: each key once; put, get: drawn keys; mixed: either; bulk: batches of drawn keys; "+
+			"transfer, queue: etcd only")
 	flag.IntVar(&load.connections, "connections", 8, "connections")
 	flag.Float64Var(&load.rate, "rate", 0, "operations a second in an open loop, neumann only; 0: a closed loop")
 	flag.IntVar(&load.outstanding, "outstanding", 32, "operations in flight on each connection")
@@ -55,7 +56,8 @@ func main() {
 	flag.Parse()
 
 	dial := dialers[*target]
-	if dial == nil || !load.valid() || load.rate > 0 && *target != "neumann" {
+	if dial == nil || !load.valid() || load.rate > 0 && *target != "neumann" ||
+		(load.kind == "transfer" || load.kind == "queue") && *target != "etcd" {
 		flag.Usage()
 		os.Exit(2)
 	}

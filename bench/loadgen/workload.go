@@ -22,7 +22,8 @@ type workload struct {
 }
 
 func (load *workload) valid() bool {
-	known := map[string]bool{"fill": true, "put": true, "get": true, "mixed": true, "bulk": true}[load.kind]
+	known := map[string]bool{"fill": true, "put": true, "get": true, "mixed": true, "bulk": true,
+		"transfer": true, "queue": true}[load.kind]
 	return known && load.connections > 0 && load.rate >= 0 && load.outstanding > 0 && load.keys > 0 && load.valueBytes > 0 && load.batch > 0
 }
 

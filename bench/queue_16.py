@@ -1,0 +1,12 @@
+"""As `queue`, with 16 workers that share a client."""
+
+from __future__ import annotations
+
+from bench.harness.measured import Measured
+from bench.harness.stage import Stage
+from bench.harness.workers import with_workers
+from bench.queue import one_job
+
+
+def measure(stage: Stage) -> Measured:
+    return with_workers(stage, "queue_16", 16, "queue", one_job)
