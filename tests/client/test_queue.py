@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from collections import Counter
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
 import neumann
 import neumann.sync
-from neumann.client.jobs import DUE, LEASES, TAKEN
-from neumann.errors import BadInput, ConditionFailed, LockLost
+from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN
+from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout
+from neumann.store import view
 from tests.support import nodes
+from tests.support.cluster import Cluster
 
 
 @dataclass
@@ -219,3 +223,90 @@ def test_sync(tmp_path):
         with pytest.raises(TimeoutError), queue.take(wait_s=0):
             pass
         assert db.tables() == ["users"]
+
+
+def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
+    real = getattr(owner, name)
+
+    def counting(*args):
+        counts[name] += size(*args)
+        return real(*args)
+
+    monkeypatch.setattr(owner, name, counting)
+
+
+async def test_an_idle_worker_does_not_poll(db, monkeypatch):
+    counts = Counter()
+    for name in ("_page", "_changes"):
+        counted(monkeypatch, db, name, counts)
+    with pytest.raises(TimeoutError):
+        async with db.queue("q").take(wait_s=0.5):
+            pass
+    assert counts.total() <= 10
+
+
+@pytest.mark.parametrize("size", [3000, pytest.param(40_000, marks=pytest.mark.slow)])
+async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypatch, size):
+    """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
+    scans pass over. Those are read in blocks of some 300."""
+    queue, counts = db.queue("q"), Counter()
+    for name in ("_page", "_read", "_commit", "_changes"):
+        counted(monkeypatch, db, name, counts)
+    counted(monkeypatch, view, "without_tombstones", counts, lambda run: len(run.keys))
+    puts = [db._new_job("q", n, 0)[1] for n in range(2 * size)]
+    operations = puts + [neumann.Delete(DUE, put.key) for put in puts[:size]]
+    for at in range(0, len(operations), 1000):
+        await db.batch(operations[at : at + 1000])
+    await db.snapshot()
+    for number in range(size, size + 20):
+        counts.clear()
+        async with queue.take(wait_s=0) as job:
+            assert job.value == number
+        passed = counts.pop("without_tombstones")
+        assert counts == {"_page": 1, "_commit": 2}
+        assert number == size or 0 < passed < 1000  # the first scan finds the tombstones
+
+
+@pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.slow)])
+async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, jobs, kills):
+    done = []
+
+    async def add(first, tx):
+        for number in range(first, first + 20):
+            tx.queue("q").put(str(number))
+
+    async def apply(job, tx):
+        row = await tx.get("effects", job.value)
+        tx.put("effects", job.value, (row.value if row else 0) + 1)
+        tx.complete(job)
+
+    async def work(db):
+        while len(done) < jobs:
+            with suppress(QueueTimeout, LockLost, InterruptedError):
+                async with db.queue("q").take(2, 0.2, attempts_max=100, backoff_s=0) as job:
+                    if job.attempts == 1 and job.value.endswith("7"):
+                        raise InterruptedError
+                    await db.transact(partial(apply, job))
+                    done.append(job.value)
+
+    with Cluster(tmp_path, sections={"raft": {"heartbeat_ms": 50, "election_timeout_ms": 300}}) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        connect = partial(neumann.connect, cluster.contact, timeout_s=120, **cluster.access)
+        async with connect() as db, connect() as other:
+            for first in range(0, jobs, 20):
+                await db.transact(partial(add, first))
+            async with asyncio.TaskGroup() as group:
+                for store in (db, other) * 8:
+                    group.create_task(work(store))
+                for kill in range(1, kills + 1):
+                    while len(done) < kill * jobs // (kills + 2):
+                        await asyncio.sleep(0.01)
+                    await asyncio.to_thread(lambda: cluster.leader().kill())
+                    if kill < kills:
+                        await asyncio.to_thread(cluster.start)
+            assert {row.key: row.value async for row in db.scan("effects")} == {
+                str(n): 1 for n in range(jobs)
+            }
+            assert await drain(db.queue("q")) == []
+            assert not {TAKEN, LEASES, FAILED} & set(await db.tables())

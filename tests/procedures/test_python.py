@@ -5,7 +5,6 @@ ends it."""
 from __future__ import annotations
 
 import asyncio
-import importlib
 import re
 import signal
 import sys
@@ -78,7 +77,7 @@ def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
     output = must([sys.executable, "-W", "error", path, given])
     expected = {
         "counter.py": "every value once: True\n",
-        "jobs.py": "every job once: True\n",
+        "indexes.py": "owners of one address: 1\naddress is free again: True\n['bob', 'ann', 'zoe']\n",
         "exactly_once.py": "done now: True\ndone now: False\n[('ann', 60), ('bob', 40)]\n",
     }
     assert output.endswith(expected.get(path.name, "")) and output
@@ -140,32 +139,6 @@ async def test_every_acknowledged_increment_counts_once(cluster: Cluster) -> Non
     async with neumann.connect(cluster.contact) as db:
         total = sum([row.value async for row in db.scan("counted")])
     assert total == sum(done) > 50
-
-
-async def test_the_job_queue_goes_on_when_a_leader_dies(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """docs/examples/jobs.py, of which one worker dies too. A watcher sees the result of each job once."""
-    monkeypatch.syspath_prepend(DOCS / "examples")
-    jobs, done = importlib.import_module("jobs"), list[str]()
-    monkeypatch.setattr(jobs, "JOBS", 300)
-    async with neumann.connect(cluster.contact) as db:
-        since = await db.index()
-        working = asyncio.create_task(jobs.main(cluster.contact))
-        async with asyncio.timeout(60), aclosing(db.watch("results", since=since)) as changes:
-            async for change in changes:
-                done += [] if change.is_delete else [change.key]
-                if len(done) == 50:
-                    leader = await asyncio.to_thread(cluster.leader)
-                    leader.kill()
-                if len(done) == jobs.JOBS:
-                    break
-        await working
-        assert done == sorted(set(done), key=done.index) and len(done) == jobs.JOBS
-        assert await anext(db.scan("jobs"), None) is None
-    assert capsys.readouterr().out == "every job once: True\n"
-    leader.start("--bootstrap")
-    cluster.wait_serving()
 
 
 def test_a_client_does_not_follow_a_restore(cluster: Cluster, tmp_path: Path) -> None:

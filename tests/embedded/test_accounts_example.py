@@ -1,0 +1,57 @@
+"""docs/examples/web/accounts_service.py under uvicorn."""
+
+from __future__ import annotations
+
+import http.client
+from contextlib import closing
+from urllib.parse import quote
+
+from tests.embedded.test_web_examples import Instance
+from tests.support.apps import is_running, until
+from tests.support.ports import free_ports
+
+# The example as one member of a cluster whose other members never start.
+WITHOUT_QUORUM = """
+import functools, os, neumann
+peers = dict(zip("abc", os.environ["PEERS"].split()))
+neumann.open = functools.partial(neumann.open, node_id="a", listen=peers["a"], peers=peers, wait_s=0)
+from accounts_service import app
+"""
+
+
+def status(instance, method, path):
+    with closing(http.client.HTTPConnection("127.0.0.1", instance.port, timeout=60)) as connection:
+        try:
+            connection.request(method, path)
+        except ConnectionRefusedError:
+            return None
+        return connection.getresponse().status
+
+
+def test_the_service(tmp_path):
+    with Instance(
+        tmp_path / "data", "uvicorn accounts_service:app --port {port}", {"CENSUS_S": "0.1"}
+    ) as app:
+        app.start()
+        until(lambda: status(app, "GET", "/ready") == 200, "it is ready", 120)
+        assert [status(app, "POST", f"/users/{name}") for name in "abca"] == [200, 200, 200, 409]
+        first = app.request("GET", "/users?limit=2")
+        rest = app.request("GET", f"/users?after={quote(first['after'])}")
+        assert [[user["email"] for user in page["users"]] for page in (first, rest)] == [["c", "b"], ["a"]]
+        until(
+            lambda: [u["credit"] for u in app.request("GET", "/users")["users"]] == [5] * 3, "jobs are done"
+        )
+        until(lambda: app.request("GET", "/census") == 3, "the leader has counted")
+        assert [status(app, "POST", "/users/a") for _ in range(7)] == [409] * 6 + [429]
+        assert is_running(app.data)
+        app.stop()
+        app.wait()
+        until(lambda: not is_running(app.data), "the node has stopped")
+
+
+def test_it_is_not_ready_without_a_quorum(tmp_path):
+    (tmp_path / "alone.py").write_text(WITHOUT_QUORUM)
+    peers = " ".join(f"127.0.0.1:{port}" for port in free_ports(3))
+    with Instance(tmp_path / "data", "uvicorn alone:app --port {port}", {"PEERS": peers}) as app:
+        app.start()
+        assert until(lambda: status(app, "GET", "/ready"), "it responds", 120) == 503
