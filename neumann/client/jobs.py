@@ -12,11 +12,14 @@ from neumann.client.rows import Delete, Put
 from neumann.client.watch import Watchable
 from neumann.env.clock import RealClock
 from neumann.errors import BadInput, LockLost
-from neumann.format.command import EXPIRES_S_MAX, EXPIRY_TABLE, expiry_key
+from neumann.format.command import EXPIRES_S_MAX, EXPIRY_TABLE, expiry_key, pack_value
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 
 DUE, TAKEN, LEASES, FAILED = (f"neumann_jobs_{part}" for part in ("due", "taken", "leases", "failed"))
+ERROR_BYTES_MAX = 500
+_LARGE_BYTES = 4096
+"""A larger job may be near the limit for values, so its first row reserves the space that later ones need."""
 
 
 @dataclass(eq=False)
@@ -72,7 +75,10 @@ class Enqueuing(Watchable):
             raise BadInput(f"delay_s must be at most {EXPIRES_S_MAX}, not {delay_s:g}")
         job_id = job_id or self._entropy.token(12).hex()
         due = key(queue, self._now_ns() + round(delay_s * NS_PER_S), job_id)
-        return job_id, Put(DUE, due, {"value": value, "attempts": 0, "error": ""})
+        row = {"value": value, "attempts": 0, "error": ""}
+        if len(pack_value(value)) > _LARGE_BYTES:  # refuse it now, or it would block the head of the queue
+            row["padding"] = bytes(ERROR_BYTES_MAX + 100)
+        return job_id, Put(DUE, due, row)
 
 
 def queue_name(name: str) -> str:

@@ -19,7 +19,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from neumann.client import arguments
-from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN, Enqueuing, Job, queue_name
+from neumann.client.jobs import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, Enqueuing, Job, queue_name
 from neumann.client.locks import TTL_S_MIN, Lock
 from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
 from neumann.client.watch import WATCH_S
@@ -189,6 +189,7 @@ class Delivery(Lock):
 
     async def _claim(self, row: Row) -> Job | None:
         loop = asyncio.get_running_loop()
+        row.value.pop("padding", None)
         job = Job(self._queue, split_key(row.key)[2], **row.value)
         job.attempts += 1
         taken = row.value | self._policy | {"attempts": job.attempts}
@@ -240,7 +241,7 @@ class Delivery(Lock):
             raise job._lost() from None
 
     async def _return(self, job: Job, error: BaseException) -> None:
-        returned = self._returned(job.id, self._taken, f"{error!r:.500}", self._db._now_ns())
+        returned = self._returned(job.id, self._taken, repr(error), self._db._now_ns())
         try:
             await self._commit([*job._removal(), returned])
         except ConditionFailed:
@@ -251,7 +252,7 @@ class Delivery(Lock):
             )
 
     def _returned(self, job_id: str, taken: dict[str, Any], error: str, failed_ns: int) -> Put:
-        error = error.encode(errors="backslashreplace").decode()
+        error = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
         value = {"value": taken["value"], "attempts": taken["attempts"], "error": error}
         if taken["attempts"] >= taken["attempts_max"]:
             return Put(FAILED, key(self._queue, job_id), value)

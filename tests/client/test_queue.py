@@ -14,7 +14,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN
-from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout
+from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout, TooLarge
 from neumann.store import view
 from tests.support import nodes
 from tests.support.cluster import Cluster
@@ -198,6 +198,18 @@ async def test_bad_arguments_change_nothing(db, bad):
     with pytest.raises(BadInput):
         await db.queue("q").put(2, delay_s=float("inf"))
     assert await drain(db.queue("q")) == [1]
+
+
+async def test_a_job_that_was_accepted_is_never_too_large_later(db):
+    queue = db.queue("q")
+    with pytest.raises(TooLarge):
+        await queue.put(bytes(2**20 - 40))
+    await queue.put(bytes(2**20 - 660))
+    for _ in range(2):
+        with pytest.raises(KeyError):
+            async with queue.take(wait_s=0, attempts_max=2, backoff_s=0):
+                raise KeyError("é" * 1000)
+    assert [job.attempts async for job in queue.failed()] == [2]
 
 
 def test_sync(tmp_path):
