@@ -185,7 +185,7 @@ def open(
     if options.is_shared:
         child.check_interpreter()
     may_attach = shared is None and not options.settings  # as a script does, beside a running service
-    if options.is_shared or (may_attach and local.socket_address(data_dir)):
+    if options.is_shared or (may_attach and (local.socket_address(data_dir) or local.will_restart(data_dir))):
         from neumann.embedded.shared import SharedStore
 
         return SharedStore(options)

@@ -29,6 +29,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from neumann.env import local
@@ -52,6 +53,8 @@ _POLL_S = 0.02
 _RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
 _DEFER_S = 2.0
 """How long an application with fewer credentials than the node process leaves its restart to the others."""
+_RESTART_S = 10.0
+"""How long the `open` of a script waits for an application to restart the node process."""
 _CRASHES_MAX = 3
 _STDERR_BYTES_MAX = 1 << 20
 _DETACH_FROM_PARENT = "import os; os.fork() and os._exit(0); "
@@ -130,7 +133,7 @@ class Attachment:
         self._is_own = self._is_upload_due = self._defers = False
         self._root_refusal = refusal_of_root(data_dir)  # root only attaches to another user's node process
         self._outdated: list[Any] | None = None  # the fields of the last reply, if it was OUTDATED
-        self._presence: io.FileIO | None = None
+        self._presence: list[io.FileIO] = []
         self._control: socket.socket | None = None
         self._sending = threading.Lock()
         self._leaving = threading.Event()
@@ -201,7 +204,7 @@ class Attachment:
                     f"the node process of {self._data_dir} died, and may not have uploaded the last writes",
                     remedy="keep the directory, and open and close the store again",
                 )
-            self._hold(None)
+            self._hold()
             _attachments.discard(self)
 
     def _attach_once(self) -> bool:
@@ -215,7 +218,7 @@ class Attachment:
                     logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
                 elif kind in (WAITING, READY):
                     if self.state == STARTING and self._root_refusal is None:
-                        self._hold(_open_private(lambda: self._open_file(local.ATTACHED_LOCK)))
+                        self._hold(local.ATTACHED_LOCK, *([local.RESTART_LOCK] if self._claim.module else []))
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
                     directory.stat = directory.stat or os.stat(self._data_dir)
                     directory.has_log = kind == READY or (directory.has_log and self._has_log())
@@ -239,13 +242,13 @@ class Attachment:
         finally:
             self._disconnect()
 
-    def _hold(self, presence: io.FileIO | None) -> None:
-        """The lock shows that this application has the store open, even while no node process runs."""
-        previous, self._presence = self._presence, presence
-        if presence is not None:
-            lock_shared(presence.fileno())
-        if previous is not None:
-            _close_private(previous)
+    def _hold(self, *names: str) -> None:
+        """The locks show that this application has the store open, even while no node process runs."""
+        for name in names:
+            self._presence.append(_open_private(partial(self._open_file, name)))
+            lock_shared(self._presence[-1].fileno())
+        while len(self._presence) > len(names):
+            _close_private(self._presence.pop(0))
 
     def _has_log(self) -> bool:
         """A waiting member may have set its state aside to rejoin."""
@@ -335,15 +338,16 @@ class Attachment:
             raise rpc.error_from_wire(reply[0])
 
     def _wait_for_process(self) -> Iterator[Any] | None:
-        if not self._has_run:
-            raise self._root_refusal or Unavailable(
-                f"the node process of {self._data_dir} is stopping", remedy="open the store again"
-            )
-        while not self._leaving.wait(5 * _POLL_S):
+        deadline = time.monotonic() + _RESTART_S
+        while self._has_run or (local.will_restart(self._data_dir) and time.monotonic() < deadline):
+            if self._leaving.wait(5 * _POLL_S):
+                return None
             self._claim.directory.check(self._data_dir)
             if messages := self._greet(may_replace=False):
                 return messages
-        return None
+        raise self._root_refusal or Unavailable(
+            f"the node process of {self._data_dir} is stopping or restarting", remedy="open the store again"
+        )
 
     def _spawn(self, is_in_use: bool) -> bool:
         """Start a node process, which inherits the locks and the listening socket. False while one exists.

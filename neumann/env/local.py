@@ -7,6 +7,7 @@
   node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
   attached.lock     shared by the applications that have the store open
+  restart.lock      shared by those of them that would start the node process again
   stderr            the node process's standard error
 """
 
@@ -20,7 +21,8 @@ from collections.abc import Iterator
 from neumann.errors import ConfigError
 
 SOCKETS = RPC, HTTP, CONTROL = "rpc", "http", "control"
-NODE_LOCK, START_LOCK, ATTACHED_LOCK, STDERR = "node.lock", "start.lock", "attached.lock", "stderr"
+NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
+ATTACHED_LOCK, RESTART_LOCK = "attached.lock", "restart.lock"
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
 _PATH_BYTES_MAX = 103  # 107 on Linux
@@ -45,6 +47,13 @@ def socket_address(data_dir: str) -> str:
     except (OSError, ConfigError):
         return ""
     return SCHEME + os.path.abspath(data_dir)
+
+
+def will_restart(data_dir: str) -> bool:
+    """Whether an application needs a node process here. A node in a script would lock it out."""
+    from neumann.env.lock import is_locked  # not on Windows
+
+    return is_locked(f"{run_directory(data_dir)}/{RESTART_LOCK}")
 
 
 def connect(data_dir: str, name: str = RPC) -> socket.socket:

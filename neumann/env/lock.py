@@ -90,6 +90,18 @@ def lock_shared(fd: int) -> None:
     fcntl.flock(fd, fcntl.LOCK_SH)
 
 
+def is_locked(path: str) -> bool:
+    """Whether `lock_shared` holds this file. False if the file can't be opened."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            if not try_lock(file.fileno()):
+                return True
+            fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if another thread has forked
+    except OSError:  # opening the store reports a directory that can't be used
+        pass
+    return False
+
+
 def try_lock_directory(fd: int) -> bool:
     """The same for a directory. True where directories can't be locked, so lock a file in it too."""
     try:

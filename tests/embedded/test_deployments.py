@@ -75,6 +75,18 @@ def test_a_job_without_credentials_leaves_the_restart_to_the_worker(tmp_path):
         worker("db.close()")
 
 
+def test_a_script_does_not_take_the_directory_while_the_node_restarts(tmp_path):
+    with App(tmp_path, shared=True).opened() as worker:
+        worker.process.send_signal(signal.SIGSTOP)
+        os.kill(node_pid(tmp_path), signal.SIGKILL)
+        until(lambda: not is_running(tmp_path), "the node process has ended")
+        threading.Timer(0.5, worker.process.send_signal, [signal.SIGCONT]).start()
+        with neumann.sync.open(tmp_path) as script:
+            script.put("t", "k", 1)
+            assert worker("db.get('t', 'k').value") == 1
+        worker("db.close()")
+
+
 @pytest.mark.slow
 def test_a_rotated_credentials_file_takes_effect_after_the_old_worker_is_killed(tmp_path, monkeypatch):
     data, credentials = tmp_path / "data", tmp_path / "credentials"
