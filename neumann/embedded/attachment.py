@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import errno
 import io
 import logging
 import os
@@ -389,8 +390,11 @@ class Attachment:
         return NeumannError(f"the node process died during its start: {last_line}", remedy=f"see {path}")
 
     def _refusal(self, error: OSError) -> NeumannError:
+        text = f"can't run a node process in {self._data_dir}: {error}"
+        if error.errno in (errno.EMFILE, errno.EAGAIN):
+            return Unavailable(text, remedy="raise the limits on open files and processes (ulimit -n, -u)")
         return RefusedByState(
-            f"can't run a node process in {self._data_dir}: {error}",
+            text,
             remedy="name a writable directory on a local file system, owned by the user of the application",
         )
 

@@ -347,3 +347,20 @@ def test_a_new_client_reports_a_cluster_without_a_quorum(tmp_path):
         contextlib.closing(neumann.sync.connect(settings["listen"])) as client,
     ):
         assert client.status().verdict == "DOWN"
+
+
+def test_an_open_without_file_descriptors_does_not_blame_the_directory(tmp_path):
+    code = """
+import asyncio, os, resource, sys, neumann
+
+async def main():
+    store = neumann.open(sys.argv[1], shared=True)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+    try:
+        await store
+    except neumann.NeumannError as error:
+        print(error.code)
+
+asyncio.run(main())
+"""
+    assert must([sys.executable, "-c", code, tmp_path]).strip() == Unavailable.code
