@@ -257,7 +257,9 @@ class _Handle(Store):
 
 
 def _not_open() -> Unavailable:
-    return Unavailable("this store is not open", remedy="it was closed; open it again")
+    return Unavailable(
+        "this store is not open", remedy="it was closed; open it again", detail={"unusable": True}
+    )
 
 
 def open(

@@ -134,7 +134,9 @@ class Client(Store):
                     self._urgent.pop(ended, None)
         elif contact.process != process_id():  # in the parent's session, a write would pass for a repetition
             raise Unavailable(
-                "this event loop used the store before a fork", remedy="create a new event loop in the child"
+                "this event loop used the store before a fork",
+                remedy="create a new event loop in the child",
+                detail={"unusable": True},
             )
         return contact
 

@@ -17,8 +17,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _AGAIN_S = 1.0
-_UNUSABLE = ("this store ", "this event loop ")
-"""How the errors of a closed or inherited store begin. They are Unavailable too, but waiting cannot help."""
 
 
 class Leading(Tables):
@@ -55,7 +53,7 @@ class Leading(Tables):
     async def _step_down(self, name: str, error: NeumannError) -> None:
         """Pause before the next turn, or raise the error if it ends `lead`."""
         is_transient = isinstance(error, LockLost | Unavailable | OutcomeUnknown | Paused)
-        if not is_transient or error.message.startswith(_UNUSABLE):
+        if not is_transient or error.detail.get("unusable"):  # closed, inherited or lost
             raise error
         log.warning("not leading %r, and waiting for the next turn: %s", name, error)
         await asyncio.sleep(_AGAIN_S)

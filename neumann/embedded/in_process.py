@@ -15,6 +15,7 @@ from typing import Any, Self, TypeVar
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
+from neumann.embedded.options import not_open
 from neumann.env.identity import process_id
 from neumann.env.io_thread import interrupted
 from neumann.errors import InUse, NeumannError, NotLeader, OutcomeUnknown, StorageFailed, Unavailable
@@ -99,9 +100,7 @@ class EmbeddedStore(Store):
     def node(self) -> Node:
         """The node of this store; Unavailable while the store is not open."""
         if self._node is None:
-            raise Unavailable(
-                "this store is not open", remedy='use "async with neumann.open(...) as db:", or await it'
-            )
+            raise not_open()
         return self._node
 
     def _own_node(self) -> Node:
@@ -110,6 +109,7 @@ class EmbeddedStore(Store):
             raise Unavailable(
                 "this store was opened in another event loop, or before a fork",
                 remedy="open it where you use it, or pass shared=True",
+                detail={"unusable": True},
             )
         return node
 
@@ -121,7 +121,7 @@ class EmbeddedStore(Store):
         node = self._own_node()
         if (interrupt := self._interrupt) is not None:
             text = f"this store has stopped: {interrupt.message}"
-            raise Unavailable(text, remedy=interrupt.remedy, detail=interrupt.detail)
+            raise Unavailable(text, remedy=interrupt.remedy, detail={**interrupt.detail, "unusable": True})
         return node
 
     async def _call(

@@ -11,7 +11,7 @@ from neumann.backends import location
 from neumann.client import arguments
 from neumann.config import BackupConfig, Config, SecurityConfig, from_names
 from neumann.env.owner import absolute_path, path_text, refusal_of_root
-from neumann.errors import BadInput, ConfigError, NeumannError
+from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 
 NODE_ID = "embedded"
 _WHERE = "neumann.open"
@@ -76,6 +76,12 @@ def config_of(data_dir: str, node_id: str, settings: Mapping[str, object]) -> Co
     """The configuration of the node. No file and no environment variable has an effect on it."""
     config = from_names(node_id, settings, _WHERE)
     return replace(config, node=replace(config.node, data_dir=data_dir))
+
+
+def not_open() -> Unavailable:
+    """The error for a call before the store is entered or awaited, or after `close`."""
+    remedy = 'use "async with neumann.open(...) as db:", or await it'
+    return Unavailable("this store is not open", remedy=remedy, detail={"unusable": True})
 
 
 def _plain(name: str, value: Any) -> object:

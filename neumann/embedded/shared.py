@@ -15,7 +15,7 @@ from neumann.client import Client, arguments
 from neumann.client.contact import Contact
 from neumann.client.rows import WAIT_S
 from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
-from neumann.embedded.options import NODE_ID, Options
+from neumann.embedded.options import NODE_ID, Options, not_open
 from neumann.env import local
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
@@ -92,9 +92,10 @@ class SharedStore(Client):
         self._attached()
 
     def _here(self) -> Contact:
-        failure = self._attached().failure
-        if failure is not None:
-            raise Unavailable(f"the node process is not running: {failure.message}", remedy=failure.remedy)
+        attachment = self._attached()
+        if (failure := attachment.failure) is not None:
+            text = f"the node process is not running: {failure.message}"
+            raise Unavailable(text, remedy=failure.remedy, detail={"unusable": attachment.has_ended})
         return super()._here()
 
     async def _commit(self, plain: Command) -> int:
@@ -106,9 +107,7 @@ class SharedStore(Client):
         """The attachment of this process. A forked child attaches at its first call."""
         attachment = self._attachment
         if attachment is None:
-            raise Unavailable(
-                "this store is not open", remedy='use "async with neumann.open(...) as db:", or await it'
-            )
+            raise not_open()
         if attachment.is_inherited:
             created = Attachment(self._data_dir, self._claim, is_first=False)
             attachment = self._attachment = self._reattached.setdefault(attachment, created)

@@ -128,3 +128,14 @@ async def test_the_async_open_names_this_program(tmp_path):
         with pytest.raises(InUse) as refused:
             await neumann.open(tmp_path)
     assert refused.value.detail["this_process"]
+
+
+def test_a_shared_store_that_has_lost_its_directory_does_not_wait_to_lead(tmp_path):
+    db = neumann.sync.open(tmp_path / "data", shared=True)
+    shutil.move(tmp_path / "data", tmp_path / "moved")
+    until(lambda: db._store._attachment.has_ended, "the loss is noticed")
+    with pytest.raises(Unavailable) as raised:
+        db.lead("boss", id)
+    assert raised.value.detail["unusable"]
+    with pytest.raises(StorageFailed):
+        db.close()
