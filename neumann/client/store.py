@@ -78,8 +78,8 @@ class Store(Transactional, Queues):
                         await asyncio.sleep(_RETRY_S)
                         continue
                     except (BadInput, Forbidden) as error:
-                        if isinstance(error, Forbidden) and "wait_protected" in error.message:
-                            raise  # a node names only the methods that it knows
+                        if isinstance(error, Forbidden) and "role" in error.detail:
+                            raise  # earlier releases send no detail
                         raise RefusedByState(
                             f"the node is too old for wait_protected: {error.message}",
                             remedy="upgrade every node to release 0.4.0 or later",

@@ -218,7 +218,7 @@ def refusal(caller: Caller, role: str, what: str) -> Unauthorized:
     needed = "the certificate of a node" if role == NODE else f"a token with the role {role}"
     if caller.may:
         text = f"permission denied: {what} needs {needed}, which {caller.name} does not have"
-        return Forbidden(text, remedy="use another token")
+        return Forbidden(text, remedy="use another token", detail={"role": role})
     if caller.problem == "expired":
         text = f"{what} needs {needed}, and the token {caller.name} has expired"
         return Unauthorized(text, remedy="create a new one with neumann-admin token-create")

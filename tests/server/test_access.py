@@ -648,3 +648,11 @@ def test_certificates_are_renewed_by_the_same_authority(tmp_path: Path, free_por
         "ca.key",
         "n1.key",
     ]
+
+
+async def test_a_denied_wait_for_protection_is_not_taken_for_an_old_node(closed):
+    access = {"token": closed.tokens["metrics"], "ca_file": str(closed.files / "ca.pem")}
+    async with neumann.connect(closed.config.node.listen, **access) as store:
+        with pytest.raises(Forbidden) as raised:
+            await store.wait_protected()
+    assert raised.value.detail == {"role": "read"}
