@@ -18,8 +18,7 @@ from __future__ import annotations
 
 import atexit
 import functools
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 import neumann
@@ -237,12 +236,8 @@ class _Handle(Store):
         if (thread := self._owner._thread) is not None:  # it stays open for other handles
             thread.dismiss(self._caller)
 
-    @contextmanager
-    def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
-        self._running_thread()
-        with self._owner.lock(name, ttl=ttl, wait_s=wait_s) as held:  # it is released even after `close`
-            self._running_thread()  # it may have been closed during the wait
-            yield held
+    def _release(self, work: Coroutine[Any, Any, None]) -> None:
+        self._owner._run(work)  # also after `close`, for the sake of the other handles
 
     def _running_thread(self) -> LoopThread:
         if self._is_closed:

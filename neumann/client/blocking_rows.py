@@ -106,10 +106,13 @@ class BlockingRows(BlockingTransactions):
         except BaseException:  # also a KeyboardInterrupt just after the lock was acquired
             if not lock.is_inherited:
                 with suppress(Unavailable):  # the store was closed, and the lock expires
-                    self._run(lock.release(check=False))
+                    self._release(lock.release(check=False))
             raise
         if not lock.is_inherited:
-            self._run(lock.release(check=True))
+            self._release(lock.release(check=True))
+
+    def _release(self, work: Coroutine[Any, Any, None]) -> None:
+        self._run(work)
 
     def lead(self, name: str, function: Callable[[Held], T], *, ttl: float = 10.0) -> T:
         """See neumann.Store.lead. `function` runs in this thread, and must return once `held.is_lost`."""

@@ -139,3 +139,12 @@ def test_a_shared_store_that_has_lost_its_directory_does_not_wait_to_lead(tmp_pa
     assert raised.value.detail["unusable"]
     with pytest.raises(StorageFailed):
         db.close()
+
+
+def test_closing_a_handle_ends_its_wait_for_a_lock(tmp_path):
+    with ThreadPoolExecutor() as pool, neumann.sync.open(tmp_path) as holder, holder.lock("job"):
+        waiter, before = neumann.sync.open(tmp_path), holder.index()
+        waiting = pool.submit(waiter.lead, "job", id)
+        until(lambda: holder.index() > before, "it waits")
+        waiter.close()
+        assert isinstance(waiting.exception(60), Unavailable)
