@@ -527,8 +527,10 @@ class Host:
     def _remedy_without_leader(self, replica: Replica) -> str:
         last, lost = replica.raft.last, "" if replica.raft.floor == (0, 0) else "the log lost entries"
         on_disk = self._state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
-        peers, repo = self._peers_and_voters(replica), self.config.backup.repo
-        return remedy_without_leader(on_disk, self.config.node.id, peers, self._reports, repo)
+        peers, reports = self._peers_and_voters(replica), self.formation.responding
+        if peers.keys() - reports.keys() - self.formation.unreachable.keys():
+            return "try again"  # a peer that has not been probed since the leader was lost may be serving
+        return remedy_without_leader(on_disk, self.config.node.id, peers, reports, self.config.backup.repo)
 
     def _peers_and_voters(self, replica: Replica) -> dict[str, str]:
         """A voter counts for the quorum even if `peers` no longer lists it."""
@@ -626,13 +628,11 @@ class Host:
         the cluster has removed it: a removed member gets no messages."""
         has_fencing = replica.state.feature_level >= FENCING_LEVEL
         self._check_state(is_led=bool(replica.raft.leader))
-        if replica.raft.leader and not (has_fencing and replica.raft.role == "leader"):
-            self.formation.forget()  # it does not probe now, so the results would become outdated
-        if not self.formation.peers or (replica.raft.leader and not has_fencing):
-            return
         if replica.raft.leader:
-            if replica.raft.role == "leader":
+            if self.formation.peers and has_fencing and replica.raft.role == "leader":
                 await self.guard.probe(replica)
+            else:
+                self.formation.forget()  # it does not probe now, so the results would become outdated
             return
         self._reports = await self.formation.probe(self._peers_and_voters(replica))
         reports = {n: report for n, report in self._reports.items() if n in self.formation.peers}

@@ -1,0 +1,48 @@
+"""The advice of a node that has just lost its leader rests only on reports that it got since then."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.node import quorum_loss
+from tests.campaigns.protection.test_restore_if_missing import PEERS, boot, is_ready, until
+from tests.campaigns.protection.world import Host, World
+from tests.campaigns.sim.loop import SimLoop
+
+
+def simulate(script):
+    async def main():
+        world = World(loop, 0)
+        hosts = world.hosts = [Host(world, world.network, world.config(name, PEERS)) for name in PEERS]
+        await boot(hosts)
+        await until(lambda: all(map(is_ready, hosts)))
+        await asyncio.sleep(5)
+        await script(*hosts)
+
+    with SimLoop() as loop:
+        loop.run(main())
+
+
+async def remedies(host):
+    seen = set()
+    for _ in range(500):
+        seen.add(host.node.serving()[2])
+        await asyncio.sleep(0.02)
+    return seen
+
+
+@pytest.mark.parametrize("has_peers", [True, False])
+def test_the_founder_does_not_take_its_peers_for_empty(has_peers):
+    """Bug: it used their reports from before the cluster was formed, and advised a restore outright."""
+
+    async def script(n1, *others):
+        if not has_peers:
+            config = replace(n1.config, node=replace(n1.config.node, peers={}))
+            n1.process.run(lambda: n1.node.take_config(config))
+        for host in others:
+            host.crash(loses_power=False)
+        drastic = [*filter(quorum_loss.starts_over, await remedies(n1))]
+        assert drastic and all(remedy.startswith("start n2 at n2:7878, n3 at n3:7878;") for remedy in drastic)
+
+    simulate(script)
