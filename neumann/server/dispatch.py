@@ -15,7 +15,7 @@ from neumann.server.access import ANONYMOUS, Access, Caller, allows, host_of, re
 from neumann.server.audit import log_call
 from neumann.server.connections import Connections
 from neumann.server.http import HttpCounters, error_response
-from neumann.server.origin import check_origin, host_names
+from neumann.server.origin import check_origin
 from neumann.server.request import NeedsStreaming, Request
 from neumann.server.routes import Reply, Route, Routes
 
@@ -43,7 +43,6 @@ class Dispatch:
         self._routes = routes
         self._counters = counters
         self._connections = connections
-        self._names = host_names(node.config)
         self._clock = node.env.clock
         self._in_flight: dict[Request, Route] = {}
         access.changed.append(self._check_in_flight)
@@ -65,9 +64,9 @@ class Dispatch:
         caller, host = ANONYMOUS, host_of(request.connection.transport) if is_logged else ""
         reply: Reply
         try:
-            names = None if self._access.authenticates_http() else self._names
+            config = None if self._access.authenticates_http() else self._node.config
             try:
-                check_origin(request.method, request.headers, names)
+                check_origin(request.method, request.headers, config)
             except Forbidden:
                 caller = _OTHER_ORIGIN
                 raise

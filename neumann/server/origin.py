@@ -11,7 +11,7 @@ HTTP, because a browser sends none of these headers then. A token, or TLS, preve
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from neumann.config import Config, split_address
 from neumann.errors import Forbidden
@@ -21,10 +21,10 @@ _PORT = re.compile(r":\d*$")
 _IP_ADDRESS = re.compile(r"[\d.]+|\[[\da-f:.]+\]")
 
 
-def check_origin(method: str, headers: Mapping[str, str], names: Collection[str] | None) -> None:
+def check_origin(method: str, headers: Mapping[str, str], config: Config | None) -> None:
     """Forbidden for a request of another origin. A link from there may still open a page.
 
-    `names` are the host names of the cluster. A page on another domain can make its name resolve to this
+    `config` has the host names of the cluster. A page on another domain can make its name resolve to this
     machine (DNS rebinding), and is of the same origin then. None if a token is required, which no such page
     has.
     """
@@ -39,7 +39,7 @@ def check_origin(method: str, headers: Mapping[str, str], names: Collection[str]
             remedy="use the page that this node serves at /, or a program. A proxy must pass Host on",
         )
     name = _PORT.sub("", host)
-    if names is not None and not (name in names or _is_safe(name)):
+    if config is not None and not (_is_safe(name) or name in _host_names(config)):
         raise Forbidden(
             f"browser request denied: {name!r:.80} is not a host name of this cluster",
             remedy="open the page by IP address or [node] advertise, or set [security] token_file",
@@ -51,7 +51,7 @@ def _is_safe(name: str) -> bool:
     return name == "localhost" or name.endswith(".localhost") or _IP_ADDRESS.fullmatch(name) is not None
 
 
-def host_names(config: Config) -> frozenset[str]:
+def _host_names(config: Config) -> frozenset[str]:
     """The names of this node and its peers in the configuration."""
     own = config.node
     addresses = (own.admin_listen, own.listen, own.advertise, *own.peers.values())

@@ -68,6 +68,9 @@ async def test_a_strangers_name_for_this_machine(node_config: Config, tmp_path: 
     safe = dict.fromkeys(("db1.internal", "127.0.0.1", "[::1]", "LOCALHOST", "n1.localhost"), 200)
     async with serving(replace(node_config, node=advertised)) as web:
         await check_names(web, port, safe | {"stranger.example": 403, "127.0.0.1.stranger.example": 403})
+        for peers, status in (({"n2": "db2.internal:7878"}, 200), ({}, 403)):  # as a reload changes them
+            web.node.config = replace(node_config, node=replace(advertised, peers=peers))
+            await check_names(web, port, {"db2.internal": status})
     with_token = replace(node_config, security=SecurityConfig(token_file=str(tmp_path / "token")))
     async with serving(with_token) as web:
         await check_names(web, port, {"any.name.example": 200})
