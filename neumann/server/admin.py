@@ -65,7 +65,7 @@ class AdminRoutes:
         body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
         if serves:
             return json_response(body)
-        if failures:
+        if failures and failures[0] not in reason:
             reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
         return json_response(body, status=503, headers={"Retry-After": "1"})

@@ -133,7 +133,7 @@ async def test_a_start_warns_and_health_shows_the_failed_handshake(
                 await session.get(f"https://{first.node.admin_listen}/health", ssl=context)
             ).json()
     assert health["tls_errors"][0] in caplog.text
-    assert health["serving"] or health["tls_errors"][0] in health["error"]
+    assert health["serving"] or health["error"].count(health["tls_errors"][0]) == 1
 
 
 async def test_an_intermediate_authority_is_enough_to_trust(pki, node_config):
