@@ -74,8 +74,10 @@ const writes = new Rate("writes"), reads = new Rate("reads");
 
 function showRecovery() {
   const { protection, archive } = status, { recoverable_until: until, recoverable_age_s: age } = archive;
-  const problems = [
-    ...(protection?.problems.map((problem) => problem.cause) ?? [archive.trouble]), ...(listing?.wrong ?? [])];
+  const causes = protection?.problems.map((problem) => problem.cause) ?? [archive.trouble];
+  // The leader's cause may quote an error of the listing, without its remedy.
+  const isNew = (error) => !causes.some((cause) => cause?.includes(error.split("; ")[0]));
+  const problems = [...new Set([...causes, ...(listing?.wrong ?? []).filter(isNew)])];
   // The text and the time bar name the same end: the last entry that a restore can reach.
   const line = listing?.lines.find((each) => each.timeline === status.timeline);
   const end = (line ? windowsOf(line).at(-1) : protection?.window)?.last_time;
