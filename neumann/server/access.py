@@ -11,7 +11,10 @@ are counted by host.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
+import stat
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -88,7 +91,8 @@ OPEN = Loaded({}, Certificates())
 
 
 def load(files: Files, config: Config) -> Loaded:
-    """Read the files of [security]; ConfigError if one is invalid."""
+    """Read the files of [security]; ConfigError if one is invalid, or if the key of the backups is a pipe."""
+    _refuse_pipe(config.backup.encryption_key_file)
     security = config.security
     tokens: dict[str, Token] = {}
     if security.token_file:
@@ -232,6 +236,16 @@ def host_of(transport: asyncio.BaseTransport | None) -> str:
     """The address of the other end, without its port."""
     peer = transport.get_extra_info("peername") if transport is not None else None
     return str(peer[0]) if peer else "a client that has gone" if peer is None else "the local socket"
+
+
+def _refuse_pipe(key_file: str) -> None:
+    with contextlib.suppress(OSError):  # protection reports a key that can't be read
+        if stat.S_ISFIFO(os.stat(key_file).st_mode):
+            raise ConfigError(
+                f"backup.encryption_key_file: {key_file} is a pipe, which helper processes can't read again",
+                remedy="write the key to a file, for example on a tmpfs",
+                detail={"key": "encryption_key_file"},
+            )
 
 
 def _read(files: Files, key: str, path: str) -> str:

@@ -2,11 +2,16 @@
 
 import contextlib
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from neumann.backends.keys import create_key_file, read_key_file
+from neumann.config import BackupConfig
+from neumann.errors import ConfigError
+from neumann.server.running import running
+from tests.support.nodes import config_of
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
@@ -36,3 +41,14 @@ def test_keys_come_from_pipes(backends, key_file, tmp_path):
     with piped(new) as same_name:
         assert read_key_file(same_name) == read_key_file(new)
     assert backends.repository(location, new).read("wal/a").data == b"data"
+
+
+async def test_a_node_refuses_a_pipe_before_it_changes_anything(key_file, tmp_path):
+    config = config_of(tmp_path)
+    with piped(key_file) as pipe, pytest.raises(ConfigError) as raised:
+        backup = BackupConfig(protect=f"{tmp_path}/repo", encryption_key_file=pipe)
+        config = replace(config, backup=backup, node=replace(config.node, admin_listen=""))
+        async with running(config, bootstrap=True):
+            pass
+    assert raised.value.detail == {"key": "encryption_key_file"}
+    assert not os.path.exists(config.node.data_dir)
