@@ -7,7 +7,7 @@ import pytest
 
 from neumann.format import names
 from neumann.node import readiness
-from neumann.node.startup import Action
+from neumann.node.startup import Action, DiskState, PeerReport, decide
 from neumann.restore import swap
 from tests.campaigns.protection.world import TABLE, Host, World
 from tests.campaigns.sim.loop import SimLoop
@@ -169,3 +169,57 @@ def test_a_power_failure_during_the_restore(operation):
         return 2
 
     simulate(0, script)
+
+
+def test_the_restored_disk_is_lost_again_as_soon_as_a_peer_has_joined():
+    async def script(world, n1, n2, n3):
+        for host in (n1, n2, n3):
+            host.replace_disk()
+        await boot([n3, n2, n1])
+        await until(lambda: n2.disk.exists(n2.paths.vote))
+        n1.crash(loses_power=True)
+        n1.replace_disk()
+        await n1.boot()
+        await assert_waiting(n1)
+
+    simulate(0, script)
+
+
+def test_all_disks_are_lost_twice():
+    async def script(world, *hosts):
+        for host in hosts:
+            host.replace_disk()
+        await boot(hosts)
+        await until(lambda: all(map(is_ready, hosts)))
+        for _ in range(5):
+            await world.write()
+        leader = world.leader()
+        await leader.process.call(leader.node.archive_flush())
+        for host in hosts:
+            host.crash(loses_power=True)
+            host.replace_disk()
+        await boot(hosts)
+        return 3
+
+    simulate(0, script)
+
+
+def test_a_reload_that_adds_a_silent_peer_prevents_the_swap():
+    async def script(world, n1, *others):
+        for host in (n1, *others):
+            host.replace_disk()
+        await boot([*others, n1])
+        await until(lambda: is_restoring(n1))
+        await asyncio.sleep(0.26)
+        config = replace(n1.config, node=replace(n1.config.node, peers=PEERS | {"n4": "n4:7878"}))
+        n1.process.run(lambda: n1.node.take_config(config))
+        await assert_waiting(n1, *others)
+
+    simulate(0, script)
+
+
+@pytest.mark.parametrize(("is_reported", "action"), [(True, Action.RESTORE), (False, Action.WAIT)])
+def test_a_peer_of_an_older_release_does_not_report_that_it_is_empty(is_reported, action):
+    reports = {"n2": PeerReport("n2", peers=frozenset({"n1", "n2"}), is_empty=is_reported)}
+    decision = decide(DiskState(is_empty=True), "n1", {"n2": "n2:1"}, reports, bootstrap=True, restores=True)
+    assert decision.action is action
