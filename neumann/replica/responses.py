@@ -76,6 +76,8 @@ async def end_all(*ends: End, failed: BaseException | None = None) -> None:
     `failed` is an earlier error that is the reason for ending. It counts as the first error.
     """
     for end in ends:
+        if isinstance(failed, GeneratorExit):  # the coroutine is closed outside its task, and cannot await
+            break
         try:
             if (rest := end()) is not None:
                 await rest

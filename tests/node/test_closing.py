@@ -82,3 +82,13 @@ async def test_a_repeated_cancellation_is_not_logged_as_an_error(caplog):
     with pytest.raises(asyncio.CancelledError):
         await end_all(cancelled, cancelled)
     assert not caplog.records
+
+
+def test_a_closed_coroutine_starts_no_further_step() -> None:
+    calls: list[str] = []
+    ending = end_all(lambda: asyncio.sleep(0), lambda: calls.append("next"))
+    ending.send(None)
+    ending.close()
+    with pytest.raises(GeneratorExit):
+        end_all(lambda: calls.append("after"), failed=GeneratorExit()).send(None)
+    assert not calls
