@@ -11,9 +11,9 @@ when the server has not responded to any request for `timeout_s`.
 A rejection (Paused, BackPressure, DiskFull) means that nothing was written, and is raised immediately. After
 an attempt without a response it proves nothing about that attempt, so the client keeps retrying.
 
-The leader does not log that it refused a transaction's commit. After an attempt without a response, that
-attempt may still pass later. So the client then sends a command that cannot succeed, with the same serial:
-whichever is first in the log decides.
+The leader does not log that it refused a transaction's commit, or a command above its own limits. After an
+attempt without a response, that attempt may still pass later. So the client then sends a command that cannot
+succeed, with the same serial: whichever is first in the log decides.
 
 The client pins the cluster id and the timeline of the first response. If they change, it raises WrongHistory
 or TimelineChanged.
@@ -250,7 +250,8 @@ class Client(Store):
         Returns ((index, outcome), whether an earlier attempt may have reached the cluster).
         """
         contact, loop = self._here(), asyncio.get_running_loop()
-        is_open = False
+        is_open, is_void = False, False
+        invalid: BadInput | None = None
         while True:
             link = None
             try:
@@ -259,7 +260,9 @@ class Client(Store):
                 async with asyncio.timeout_at(min(deadline, loop.time() + _ATTEMPT_S)):
                     index, outcome = await link.call("write_if" if ranges else "write", (raw, *ranges))
                     contact.responded_s = loop.time()
-                    return (index, outcome), is_open
+                if invalid is not None and outcome == Outcome.CONDITION_FAILED:
+                    raise invalid
+                return (index, outcome), is_open
             except TimeoutError:
                 is_open = is_open or link is not None
                 error: NeumannError = Unavailable(f"no response to a write within {self._timeout_s:g} s")
@@ -268,9 +271,11 @@ class Client(Store):
                 is_open = is_open or isinstance(caught, OutcomeUnknown)
                 if not is_open and caught.code not in _NOT_DONE:
                     raise
-            except NeumannError:
-                if not (ranges and is_open):
+            except NeumannError as caught:
+                invalid = caught if isinstance(caught, BadInput) else None
+                if is_void or not (is_open and (ranges or invalid)):
                     raise
+                is_void = True
                 raw, ranges = command.with_session(command.encode(_VOID), *command.session_of(raw)), ()
                 continue
             if link is not None:
