@@ -196,6 +196,7 @@ class Attempt:
         self.completed: list[Job] = []
         self._reads: dict[tuple[str, str], Sequence[Any] | None] = {}
         self._fences: dict[tuple[str, str, int], LockLost] = {}
+        self._outages: list[Unavailable] = []
         self._has_ended = False
 
     def __enter__(self) -> Attempt:
@@ -217,12 +218,20 @@ class Attempt:
         self.check_open()
         self.writes[table, key] = write
 
+    async def fetch(self, request: Awaitable[T]) -> T:
+        """Await a read. Its Unavailable needs no validation, unlike one that the function raises itself."""
+        try:
+            return await request
+        except Unavailable as error:
+            self._outages.append(error)
+            raise
+
     async def get(self, table: str, key: str) -> Row | None:
         address = text("table", table), text("key", key)
         self.check_open()
         if address not in self.writes and address not in self._reads:
             self.requests += 1
-            self._reads.setdefault(address, await self.store._read(*address, False))
+            self._reads.setdefault(address, await self.fetch(self.store._read(*address, False)))
             self.check_open()
         own = self.writes.get(address)
         packed, revision, time_ns = (own.packed, 0, 0) if own else self._reads[address] or (None, 0, 0)
@@ -231,7 +240,7 @@ class Attempt:
     async def finish(self, error: Exception | None) -> bool:
         """Commit, or only validate the reads if the function raised. False after a conflict."""
         self._has_ended = True
-        if isinstance(error, Unavailable | OutcomeUnknown):  # it does not depend on what was read
+        if isinstance(error, OutcomeUnknown) or error in self._outages:  # neither is retried
             return True
         if await (self._commit() if self.writes and error is None else self._validate()):
             return True
@@ -308,11 +317,12 @@ class Scan:
     async def next_page(self) -> Iterator[Row]:
         attempt, start, stop = self._attempt, self._start, self._stop
         if attempt.since is None:
-            index = await attempt.store.index()
+            index = await attempt.fetch(attempt.store.index())
             attempt.since = min(index, attempt.since or index)  # scans may run concurrently
         count = min(_PAGE_ROWS, (self._remaining or _PAGE_ROWS) + len(self._own))
         attempt.requests += 1
-        rows, cursor = await attempt.store._page(self._table, start, stop, "", count, self._reverse, False)
+        page = attempt.store._page(self._table, start, stop, "", count, self._reverse, False)
+        rows, cursor = await attempt.fetch(page)
         if cursor and self._reverse:
             start = self._stop = cursor
         elif cursor:
