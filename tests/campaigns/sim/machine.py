@@ -19,6 +19,7 @@ from neumann.format.command import row_key
 from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.replica.responses import FutureSink, Version
+from neumann.server.rpc import _hello
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.interfaces import (
@@ -281,6 +282,8 @@ class Machine:
                 node.submit_gets(sink, (0,), (row_key(table, key),), stale=stale)
                 found = await sink.future
                 return found if found is not None and found[0] is not None else None
+            case "hello", (version, _, cluster_id, timeline):
+                return _hello(node, version, cluster_id, timeline)
             case "leader.write", _:
                 node.submit_forwarded(sink, 0, params)
                 return await sink.future

@@ -1,0 +1,86 @@
+"""The product's `Client` on the simulated network. Only the connection is replaced, so its sessions, its
+resends and its search for the leader run as they are."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from neumann.client.client import Client
+from neumann.client.contact import Contact
+from neumann.client.urgent import UrgentContact
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from tests.campaigns.sim.interfaces import SimEntropy
+from tests.campaigns.sim.keeping import watch
+from tests.campaigns.sim.world import World
+
+_CALL_S = 60.0
+"""Longer than any timeout of the client."""
+_BROKEN_SHARES = {"write": 0.1, "write_if": 0.3}
+_LATE_S = (0.0, 0.05, 0.05, 0.07)
+"""The delays of a request whose connection broke: it arrives before, with or after its resent copy."""
+
+
+class SimClient(Client):
+    """A client of that world. Create it inside the world's loop."""
+
+    def __init__(self, world: World, name: str, timeout_s: float = 3.0) -> None:
+        super().__init__([machine.address for machine in world.machines], timeout_s)
+        self.world, self.name = world, name
+        self.random = world.random(name)
+        self.net = world.network.door(None, name)
+        self._entropy = SimEntropy(self.random)
+        self._wall_ns = lambda: round(world.loop.time() * 1e9)
+        self.random.shuffle(self._cluster.addresses)
+        contact = self._contacts[asyncio.get_running_loop()] = _Contact(self)
+        self._urgent[contact] = _UrgentContact(self)
+
+    async def send(self, address: str, method: str, params: Sequence[object]) -> Any:
+        """One request. During faults, the connection may break while a write is on its way."""
+        if not self.world.is_calm and self.random.random() < _BROKEN_SHARES.get(method, 0):
+            self.world.fault("broken connection", self.name)
+            watch(self._send_late(address, method, params))
+            raise OutcomeUnknown("the connection was lost before the response arrived")
+        return await self.net.call(address, method, list(params), _CALL_S)
+
+    async def _send_late(self, address: str, method: str, params: Sequence[object]) -> None:
+        await asyncio.sleep(self.random.choice(_LATE_S))
+        with suppress(NeumannError):
+            await self.net.call(address, method, list(params), _CALL_S)
+
+
+class _Link:
+    """See neumann.client.link.Link."""
+
+    def __init__(self, client: SimClient, address: str, hello: dict[str, Any]) -> None:
+        self.transport: object = self
+        self.leader, self.leads = hello["leader"], hello["leader"] == hello["node_id"]
+        self._client, self._address = client, address
+
+    async def call(self, method: str, params: Sequence[object]) -> Any:
+        return await self._client.send(self._address, method, params)
+
+    def close(self) -> None:
+        self.transport = None
+
+    retire = close
+
+
+class _Contact(Contact):
+    def __init__(self, client: SimClient) -> None:
+        super().__init__(client._cluster, client._timeout_s)
+        self._client = client
+
+    async def _hello(self, address: str, reasons: list[str]) -> Any:
+        try:
+            hello = await self._client.net.call(address, "hello", [*self._cluster.greeting()], self._dial_s)
+        except (Unavailable, OutcomeUnknown) as error:
+            reasons.append(f"{address}: {error.message}")
+            return None
+        return _Link(self._client, address, hello), hello
+
+
+class _UrgentContact(_Contact, UrgentContact):
+    pass

@@ -1,0 +1,100 @@
+"""Producers and workers of one queue. Each job is completed in a transaction, so it takes effect once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+
+from neumann import Transaction
+from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN
+from neumann.errors import LockLost, QueueTimeout
+from neumann.format.command import unpack_value
+from tests.campaigns.sim.checkers.violation import require
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.checker import COMMITS
+from tests.campaigns.transactions.client import SimClient
+
+QUEUE, _EFFECTS = "work", "effects"
+_LEASE_S = 1.0
+_CUT_OFF_SHARE, _FAILED_SHARE = 0.15, 0.2
+
+
+class _Failure(Exception):
+    """The application's own exception."""
+
+
+class Queueing:
+    """`in_transactions` are the attempts that have enqueued a job, named like their row in COMMITS."""
+
+    def __init__(self, world: World) -> None:
+        self.in_transactions: list[str] = []
+        self._world = world
+        self._acknowledged: list[str] = []
+        self._count = 0
+
+    async def put(self, db: SimClient) -> None:
+        self._count += 1
+        await db.queue(QUEUE).put(name := f"job-{self._count}", delay_s=db.random.choice((0, 0, 0.2)))
+        self._acknowledged.append(name)
+
+    async def work(self, db: SimClient) -> None:
+        world, luck = self._world, 1.0 if self._world.is_calm else db.random.random()
+        taking = db.queue(QUEUE).take(_LEASE_S, wait_s=0.5, attempts_max=100, backoff_s=0.01)
+        with suppress(QueueTimeout, _Failure):
+            try:
+                async with taking as job:
+                    if luck < _FAILED_SHARE:
+                        world.counts["failed jobs"] += 1
+                        raise _Failure
+                    if luck < _FAILED_SHARE + _CUT_OFF_SHARE:
+                        await self._outlive_lease(db)
+
+                    async def complete(tx: Transaction) -> None:
+                        tx.put(_EFFECTS, job.value, job.attempts)
+                        tx.complete(job)
+
+                    await db.transact(complete)
+                    require(self._effects()[job.value], f"{job.value} was completed without an effect")
+                    world.counts["completed jobs"] += 1
+            except LockLost:
+                world.counts["lost leases"] += 1
+
+    async def _outlive_lease(self, db: SimClient) -> None:
+        cuts = self._world.network.isolate(db.name, [machine.name for machine in self._world.machines])
+        try:
+            await asyncio.sleep(1.5 * _LEASE_S)
+        finally:
+            for cut in cuts:
+                self._world.network.repair_file(*cut)
+
+    def is_drained(self) -> bool:
+        return not any(
+            table in (DUE, TAKEN, LEASES, FAILED) for table, _ in self._world.committed.model.rows()
+        )
+
+    def _effects(self) -> Counter[str]:
+        rows = self._world.committed.model.versions.items()
+        return Counter({key: len(versions) for (table, key), versions in rows if table == _EFFECTS})
+
+    def check(self) -> None:
+        rows = self._world.committed.model.versions
+        enqueued: dict[str, int] = {}
+        for (table, key), versions in rows.items():
+            if (
+                table == DUE
+                and versions[0].value
+                and (job := unpack_value(versions[0].value)).get("attempts") == 0
+            ):
+                require(job["value"] not in enqueued, f"{job['value']} was enqueued twice")
+                enqueued[job["value"]] = versions[0].revision
+            elif table == LEASES:
+                require(not any(one.value for one in versions[1::2]), f"two workers had the lease {key!r}")
+        for name in self.in_transactions:
+            index = rows[COMMITS, name][0].revision if (COMMITS, name) in rows else None
+            require(
+                enqueued.get(name) == index, f"{name} committed at {index}, its job at {enqueued.get(name)}"
+            )
+        require(enqueued.keys() >= set(self._acknowledged), f"jobs are missing from {self._acknowledged}")
+        effects = self._effects()
+        require(effects == Counter(list(enqueued)), f"the jobs {list(enqueued)} had the effects {effects}")

@@ -1,0 +1,123 @@
+"""One run: a few seconds of contention on three nodes, while the leader changes again and again."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+from neumann.config import Config
+from neumann.errors import NeumannError
+from tests.campaigns.sim.checkers.replicas import compare_rows
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.machine import Machine
+from tests.campaigns.sim.scenario import Report, _innermost
+from tests.campaigns.sim.settings import make_config
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.workload import Workload
+
+FAULT_COUNT = 3
+LIMIT_S = 20.0
+EVENTS = (
+    *("committed", "read", "conflicts", "cancelled", "increments"),
+    *("completed jobs", "failed jobs", "lost leases"),
+    *("broken connection", "crash", "partition", "transfer"),
+)
+_SLOWNESSES = (3, 10, 20)
+"""Slow disks fill the frames, and prolong the time in which a new leader has not applied the old entries."""
+
+
+def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> Config:
+    """No archive and few snapshots, which cost time. Some nodes keep only a few frames of history."""
+    config = make_config(node_id, peers, random, False)
+    return replace(
+        config,
+        limits=replace(config.limits, watch_bytes_max=random.choice((2_000, 1_000_000))),
+        snapshot=replace(config.snapshot, interval_entries=400),
+    )
+
+
+def run(seed: int, *, keep_trace: bool = False) -> Report:
+    """Run one seed. Raises the error that broke the run, with the command that repeats it as a note."""
+    world = World(f"transactions/{seed}", keep_trace=keep_trace, configure=configure)
+    began_s = world.loop.time()
+    with world:
+        try:
+            world.loop.run(_script(world), 5 * LIMIT_S)
+        except Exception as caught:
+            error = _innermost(caught)
+            error.add_note(f"repeat it with: scripts/campaign sim-transactions --seeds {seed} --trace")
+            raise error from None
+        finally:
+            if keep_trace:
+                print("\n".join(world.trace.lines))
+    counts = {name: world.counts[name] for name in EVENTS}
+    counts["leader changes"] = len(world.election.leaders) - 1
+    virtual_s, operations = round(world.loop.time() - began_s, 6), world.counts["operations"]
+    return Report(seed, (), world.trace.digest(), world.loop.steps, virtual_s, operations, counts)
+
+
+async def _script(world: World) -> None:
+    await form(world)
+    workload, random = Workload(world), world.random("faults")
+    queueing = workload.queueing
+    plain = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
+    async with asyncio.TaskGroup() as group:
+        clients = [
+            group.create_task(workload.run(SimClient(world, f"c{number}"), choices, lambda: world.is_calm))
+            for number, choices in enumerate([*[(workload.transact,)] * 5, plain, plain])
+        ]
+
+        def is_drained() -> bool:
+            return all(task.done() for task in clients) and queueing.is_drained()
+
+        for name in ("w0", "w1"):
+            group.create_task(workload.run(SimClient(world, name), (queueing.work,), is_drained))
+        for _ in range(FAULT_COUNT):
+            for machine in world.machines:
+                machine.pace.slowness = random.choice(_SLOWNESSES)
+            await asyncio.sleep(random.uniform(0.15, 0.35))
+            await _change_leader(world, random)
+        world.calm()
+        for machine in world.machines:
+            machine.pace.slowness = 1
+    await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+    workload.check()
+    for machine in world.machines:
+        compare_rows(machine.name, world.replica(machine).store.view(), world.committed.model)
+
+
+async def _change_leader(world: World, random: Random) -> None:
+    await world.until(world.leader, LIMIT_S, "a leader")
+    machine, raft = world.leading(), world.leader().raft
+    others = [other for other in world.machines if other is not machine]
+    for _ in range(100):  # strike while the followers have a write that is not committed
+        if all(world.replica(other).raft.last.index > raft.commit_index for other in others):
+            break
+        await asyncio.sleep(0.001)
+    term = raft.term
+
+    async def replaced() -> None:
+        await world.until(lambda: (new := world.leader()) and new.raft.term > term, LIMIT_S, "a new leader")
+
+    match random.choice(("crash", "crash", "partition", "transfer")):
+        case "crash":
+            world.crash(machine, loses_power=random.random() < 0.5)
+            await replaced()
+            await world.start(machine)
+        case "partition":
+            world.fault("partition", machine.name)
+            world.network.isolate(machine.name, [other.name for other in others])
+            await replaced()
+            world.network.heal()
+        case "transfer":
+            await _transfer(world, machine, random.choice(others))
+
+
+async def _transfer(world: World, machine: Machine, successor: Machine) -> None:
+    world.fault("transfer", machine.name, successor.name)
+    process, node = machine.running
+    with suppress(NeumannError):  # the successor may lag
+        await process.call(node.leader_transfer(successor.name, 1.0))

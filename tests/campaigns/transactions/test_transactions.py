@@ -1,0 +1,170 @@
+"""A few seeds of the simulation of transactions, and the planted bugs that it must find."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from neumann import Delete, Put
+from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
+from neumann.replica.changes import RecentChanges
+from neumann.replica.ranges import Ranges
+from neumann.replica.replica import Replica
+from tests.campaigns.sim.checkers.violation import Violation
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions import scenario
+from tests.campaigns.transactions.client import SimClient
+
+SEEDS = 100
+
+
+def test_seeds_pass_and_repeat():
+    reports = [scenario.run(seed) for seed in range(4)]
+    assert scenario.run(0) == reports[0]
+    totals = sum((Counter(report.counts) for report in reports), Counter())
+    assert totals.keys() >= set(scenario.EVENTS)
+
+
+def ignore_writes_in_flight(patch):
+    patch.setattr(Ranges, "are_written_by", lambda self, commands: False)
+
+
+def ignore_deletes(patch):
+    frames_after = RecentChanges.frames_after
+
+    def puts_after(self, after):  # only Ranges.advance calls it
+        for index, tables in frames_after(self, after):
+            yield index, {name: [one for one in changes if one.value] for name, changes in tables.items()}
+
+    patch.setattr(RecentChanges, "frames_after", puts_after)
+
+
+def check_too_early(patch):
+    leads = Replica.leads.fget
+
+    def leads_once_elected(self):
+        caller = sys._getframe(1).f_code.co_qualname
+        is_planted = caller in ("Proposer._check_ranges", "LeaderCalls.run", "LeaderCalls._is_worth_a_try")
+        return leads(self) or (is_planted and self.raft.role == "leader")
+
+    patch.setattr(Replica, "leads", property(leads_once_elected))
+
+
+def trust_missing_history(patch):
+    advance = Ranges.advance
+
+    def advance_over_gap(self, changes, *limit):
+        self.since = max(self.since, changes.begin)
+        return advance(self, changes, *limit)
+
+    patch.setattr(Ranges, "advance", advance_over_gap)
+
+
+def trust_refusal_of_resent_commit(patch):
+    call = SimClient.send
+
+    async def send(self, address, method, params):
+        if method == "write" and b"void" in params[0]:  # as if the client had raised the refusal
+            raise ConditionFailed("refused")
+        return await call(self, address, method, params)
+
+    patch.setattr(SimClient, "send", send)
+
+
+@pytest.mark.parametrize(
+    ("plant", "symptom"),
+    [
+        (ignore_writes_in_flight, "not serializable"),
+        (ignore_deletes, "not serializable"),
+        (check_too_early, "not serializable"),
+        (trust_missing_history, "not serializable"),
+        (trust_refusal_of_resent_commit, "applied twice"),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
+    plant(monkeypatch)
+    with pytest.raises(Violation, match=symptom):
+        for seed in range(SEEDS):
+            scenario.run(seed)
+
+
+@pytest.mark.parametrize("is_first_copy_in_time", [False, True])
+def test_a_limit_of_the_next_leader_does_not_decide_an_unanswered_commit(is_first_copy_in_time):
+    """The first copy is delayed, the second is too large for n1, and then n2 leads and gets the first."""
+
+    def configure(node_id, *others):
+        config = scenario.configure(node_id, *others)
+        limits = replace(config.limits, value_bytes_max=1024 if node_id == "n1" else 4096)
+        return replace(config, limits=limits)
+
+    world, waiting, runs = World("limits", configure=configure), [], []
+
+    async def lead(name):
+        if (machine := world.leading()).name != name:
+            process, node = machine.running
+            await process.call(node.leader_transfer(name, 5.0))
+        await world.until(world.is_converged, 5.0, "a leader")
+
+    async def deliver(db):
+        await lead("n2")
+        await db.net.call("n2:7878", "write", waiting, 5.0)
+
+    class Delayed(SimClient):
+        async def send(self, address, method, params):
+            if method == "write" and len(params[0]) > 2000 and not waiting:
+                waiting.extend(params)
+                raise OutcomeUnknown("the connection was lost")
+            try:
+                return await super().send(address, method, params)
+            except TooLarge:
+                if is_first_copy_in_time:
+                    await deliver(self)
+                raise
+
+    async def append(tx):
+        runs.append(row := await tx.get("t", "k"))
+        tx.put("t", "k", (row.value if row else "") + "x" * 2000)
+
+    async def script():
+        await form(world)
+        world.calm()
+        await lead("n1")
+        db = Delayed(world, "client")
+        if is_first_copy_in_time:
+            await db.transact(append)
+            assert runs == [None]
+        else:
+            with pytest.raises(TooLarge):
+                await db.transact(append)
+            await deliver(db)
+            assert await db.get("t", "k") is None
+
+    with world:
+        world.loop.run(script(), 60.0)
+
+
+def test_the_functions_own_unavailable_does_not_rest_on_inconsistent_reads():
+    world = World("unavailable", configure=scenario.configure)
+
+    async def script():
+        await form(world)
+        world.calm()
+        db = SimClient(world, "client")
+        await db.put("servers", "b", "up")
+
+        async def choose(tx):
+            if await tx.get("servers", "a"):
+                return "a"
+            await db.batch([Delete("servers", "b"), Put("servers", "a", "up")])
+            if await tx.get("servers", "b"):
+                return "b"
+            raise Unavailable("no server is up")
+
+        assert await db.transact(choose) == "a"
+
+    with world:
+        world.loop.run(script(), 60.0)

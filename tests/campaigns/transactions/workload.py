@@ -1,0 +1,142 @@
+"""What the clients do: random transactions, plain writes and increments on a few rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from random import Random
+
+from neumann import Row, Transaction
+from neumann.errors import OutcomeUnknown, Unavailable
+from tests.campaigns.sim.cancelling import cancel_at
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.checker import (
+    COMMITS,
+    COUNTERS,
+    ROWS,
+    Call,
+    Step,
+    check_call,
+    check_counter,
+)
+from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.queueing import QUEUE, Queueing
+
+_GROUPS, _KEYS_PER_GROUP = "abc", 3
+_CANCELLED_SHARE, _ENQUEUING_SHARE = 0.1, 0.15
+_AWAITS_MAX = 8
+_THINK_S = 0.03
+_PAUSES_S = (0.0, 0.0, 0.01, 0.1)
+"""Between a transaction's reads and its end. The longest outlasts the history of some nodes."""
+Work = Callable[[SimClient], Awaitable[None]]
+
+
+class _Abort(Exception):
+    """The application's own exception."""
+
+
+class Workload:
+    """The clients' operations and their results."""
+
+    def __init__(self, world: World) -> None:
+        self.calls: list[Call] = []
+        self.queueing = Queueing(world)
+        self._world = world
+        self._increments: list[int] = []
+        self._increments_begun = 0
+
+    async def run(self, db: SimClient, choices: Sequence[Work], is_over: Callable[[], bool]) -> None:
+        """Do one of these after the other until then. During faults, some are cancelled."""
+        random = db.random
+        while not is_over():
+            work = random.choice(choices)(db)
+            self._world.counts["operations"] += 1
+            with suppress(Unavailable, OutcomeUnknown):
+                if not self._world.is_calm and random.random() < _CANCELLED_SHARE:
+                    at, is_late = random.randrange(_AWAITS_MAX), random.random() < 0.5
+                    was_cancelled = await cancel_at(work, at, is_late=is_late)
+                    self._world.counts["cancelled"] += was_cancelled
+                else:
+                    await work
+            await asyncio.sleep(random.expovariate(1 / _THINK_S))
+
+    async def write(self, db: SimClient) -> None:
+        key = _key(db.random, db.random.choice(_GROUPS))
+        await (db.put(ROWS, key, db.name) if db.random.random() < 0.5 else db.delete(ROWS, key))
+
+    async def increment(self, db: SimClient) -> None:
+        self._increments_begun += 1
+        self._increments.append(await db.increment(COUNTERS, "hits"))
+        self._world.counts["increments"] += 1
+
+    async def transact(self, db: SimClient) -> None:
+        world, random = self._world, db.random
+        call = Call(f"{db.name}-{len(self.calls)}", world.committed.last.index)
+        self.calls.append(call)
+        (ending,) = random.choices(("commit", "read", "raise"), (6, 1, 1))
+
+        async def function(tx: Transaction) -> list[Step]:
+            name, steps = f"{call.name}/{len(call.attempts)}", []
+            call.attempts.append(steps)
+            for _ in range(random.choice((1, 1, 2)) if ending == "commit" else 2):
+                group = random.choice(_GROUPS)
+                if ending != "read" and random.random() < 0.3:
+                    steps.append(_write(tx, random, name, group))
+                steps.append(await _read(tx, random, group))
+                await asyncio.sleep(random.choice(_PAUSES_S))
+            if ending != "read":
+                steps.append(_write(tx, random, name, group))
+                tx.put(COMMITS, name, True)
+                if random.random() < _ENQUEUING_SHARE:
+                    tx.queue(QUEUE).put(name)
+                    self.queueing.in_transactions.append(name)
+            if ending == "raise":
+                raise _Abort
+            return steps
+
+        try:
+            assert await db.transact(function) is call.attempts[-1]
+            call.outcome = "committed" if ending == "commit" else "read"
+        except _Abort:
+            call.outcome = "read"
+        except Unavailable:
+            call.outcome = "refused"
+        finally:
+            call.ended = world.committed.last.index
+            world.counts["conflicts"] += max(0, len(call.attempts) - 1)
+            world.note(call.outcome, call.name, call.attempts)
+
+    def check(self) -> None:
+        model = self._world.committed.model
+        for call in self.calls:
+            check_call(model, call)
+        self.queueing.check()
+        check_counter(model, self._increments, self._increments_begun - len(self._increments))
+
+
+def _key(random: Random, group: str) -> str:
+    return f"{group}{random.randrange(_KEYS_PER_GROUP)}"
+
+
+def _write(tx: Transaction, random: Random, name: str, group: str) -> Step:
+    """Mostly in the group that is read, so that a resent commit conflicts with its first copy."""
+    key = _key(random, random.choice(3 * group + _GROUPS))
+    if random.random() < 0.4:
+        tx.delete(ROWS, key)
+        return "write", key, None
+    tx.put(ROWS, key, name)
+    return "write", key, name
+
+
+async def _read(tx: Transaction, random: Random, group: str) -> Step:
+    if random.random() < 0.2:
+        row = await tx.get(ROWS, key := _key(random, group))
+        return "get", key, [_plain(row)] if row else []
+    limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
+    rows = [_plain(row) async for row in tx.scan(ROWS, prefix=group, limit=limit, reverse=reverse)]
+    return "scan", (group, group + "~", limit, reverse), rows
+
+
+def _plain(row: Row) -> tuple[str, object, int]:
+    return row.key, row.value, row.revision
