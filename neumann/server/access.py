@@ -92,7 +92,8 @@ OPEN = Loaded({}, Certificates())
 
 def load(files: Files, config: Config) -> Loaded:
     """Read the files of [security]; ConfigError if one is invalid, or if the key of the backups is a pipe."""
-    _refuse_pipe(config.backup.encryption_key_file)
+    if config.backup.protect:
+        _refuse_pipe(config.backup.encryption_key_file)
     security = config.security
     tokens: dict[str, Token] = {}
     if security.token_file:
