@@ -302,7 +302,9 @@ class Host:
         """node/change_log.py logs the remedy, if the node has to wait for longer than a moment."""
         if (line := f"{decision.action}: {decision.reason}") != self._announced:
             self._announced = line
-            log.log(logging.WARNING if decision.is_about_repository else logging.INFO, "%s", line)
+            # An embedded store reacts to `has_backups` at once: it restores, or raises an error.
+            is_warning = decision.is_about_repository and not decision.has_backups
+            log.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
         self.decision = decision
 
     async def _is_confirmed(self, decision: Decision) -> bool:

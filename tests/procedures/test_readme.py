@@ -11,7 +11,7 @@ import pytest
 from tests.procedures import readme
 from tests.procedures.readme import ROOT
 from tests.support import programs
-from tests.support.cluster import Cluster, must
+from tests.support.cluster import Cluster, run
 
 SMALL = {
     "scripts/drill": ("--only", "snapshot", "--rows", "300"),
@@ -38,7 +38,9 @@ def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
     """Also in a second run, which finds the directories of the first."""
     program = next(readme.blocks("python")).text
     for _ in range(2):
-        assert must(["env", "-C", tmp_path, sys.executable, "-c", program]) == "{'country': 'DE'}\n"
+        ended = run(["env", "-C", tmp_path, sys.executable, "-c", program])
+        assert (ended.code, ended.out) == (0, "{'country': 'DE'}\n"), ended.err
+        assert "wait:" not in ended.err  # bug: a warning asked for another repository
 
 
 def test_the_two_commands_are_there() -> None:
