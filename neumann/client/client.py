@@ -45,6 +45,7 @@ from neumann.errors import (
     OutcomeUnknown,
     Paused,
     RefusedByState,
+    Unauthorized,
     Unavailable,
 )
 from neumann.format import command
@@ -272,6 +273,11 @@ class Client(Store):
                 if not is_open and caught.code not in _NOT_DONE:
                     raise
             except NeumannError as caught:
+                if is_open and isinstance(caught, Unauthorized):  # a token was revoked between two attempts
+                    raise OutcomeUnknown(
+                        f"the outcome of a write is unknown, and it cannot be resent: {caught.message}",
+                        remedy="with a valid token, read the row to see whether it took effect",
+                    ) from caught
                 invalid = caught if isinstance(caught, BadInput) else None
                 if is_void or not (is_open and (ranges or invalid)):
                     raise

@@ -21,6 +21,7 @@ from neumann.errors import (
     Paused,
     SessionExpired,
     TimelineChanged,
+    Unauthorized,
     Unavailable,
 )
 from neumann.format import command, rpc
@@ -160,6 +161,13 @@ async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
         neumann.connect(address, timeout_s=0.3) as db,
     ):
         with pytest.raises(OutcomeUnknown, match=r"0\.3 s"):
+            await db.put("t", "k", 1)
+
+
+@pytest.mark.parametrize(("first", "raised"), [(HANG_UP, OutcomeUnknown), (Unavailable("!"), Unauthorized)])
+async def test_a_revoked_token_says_nothing_about_an_unanswered_attempt(first: Any, raised: type) -> None:
+    async with server(writes(first, Unauthorized("revoked"))) as address, neumann.connect(address) as db:
+        with pytest.raises(raised):
             await db.put("t", "k", 1)
 
 
