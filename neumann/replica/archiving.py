@@ -141,17 +141,21 @@ class LeaderArchiving:
         if 0 < own.archive_lag_max_s < lag.seconds:
             text = f"the archive is {lag.seconds:.1f} s behind, above the {own.archive_lag_max_s:g} s allowed"
             return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
-        if not 0 < own.archive_backlog_bytes_max < lag.bytes:
+        if own.archive_backlog_action == "break" or not (text := self._excess_backlog()):
             return None
-        text = f"{lag.bytes} bytes of log wait for the archive, above archive_backlog_bytes_max"
-        if own.archive_backlog_action == "break":
-            self._break(f"{text} {own.archive_backlog_bytes_max}")
-            return None
-        text = f"{text} {own.archive_backlog_bytes_max}: {why}"
-        return BackPressure(text, remedy="writes resume automatically when it catches up")
+        return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
 
-    def _break(self, reason: str) -> None:
-        if self._context.leads and (self._breaking is None or self._breaking.done()):
+    def _excess_backlog(self) -> str:
+        limit = self._context.config.wal.archive_backlog_bytes_max
+        if not (limit and self._log.archiving().on and (size := self.archiver.lag().bytes) > limit):
+            return ""
+        return f"{size} bytes of log wait for the archive, above archive_backlog_bytes_max {limit}"
+
+    def break_if_due(self) -> None:
+        """Called at each tick of a leader. `gate` must have no effects: status, metrics and logs call it."""
+        if self._context.config.wal.archive_backlog_action != "break" or self._context.write_gate():
+            return
+        if (self._breaking is None or self._breaking.done()) and (reason := self._excess_backlog()):
             self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
 
     @property

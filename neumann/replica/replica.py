@@ -362,6 +362,7 @@ class Replica(Context):
             if self.leads:
                 self.duties.check(ticked=True)
                 self.expiry.check()
+                self.archiving.break_if_due()
             self.pump()
 
     # --- events ----------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
+from neumann.node import status
 from neumann.node.node import Node
 from neumann.replica import applier
 from neumann.replica.applier import ArchiveLag
@@ -31,6 +32,7 @@ from tests.support.nodes import (
     leads,
     one_node,
     put,
+    rounds,
     start,
     until,
     write_rows,
@@ -209,6 +211,21 @@ async def test_a_backlog_above_the_limit_is_dropped_if_configured(tmp_path: Path
     assert found.problems and all(isinstance(error, ArchiveGap) for error in found.problems)
     async with one_node(config_of(tmp_path, **bound)) as node:
         assert node.gauges()["archive_last_index"] > before
+
+
+async def test_a_verdict_declares_no_break(tmp_path: Path) -> None:
+    """The log of changes computes one twice a second."""
+    (tmp_path / "fail").touch()
+    async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
+        await fill_some(node)
+        unbounded, before = node.config, through(node)
+        wal = replace(unbounded.wal, archive_backlog_bytes_max=1, archive_backlog_action="break")
+        node.take_config(replace(unbounded, wal=wal))
+        status.verdict(replica_of(node), None)
+        node.take_config(unbounded)  # before any tick
+        await rounds(replica_of(node))
+        await node.write(put("later"))
+        assert through(node) == before
 
 
 async def test_a_flush_of_what_is_given_up_fails(tmp_path: Path) -> None:
