@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 from collections.abc import Mapping
 from dataclasses import fields, replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from neumann.backends import location
@@ -55,6 +57,8 @@ def options_of(
         raise _refusal(reasons[0], "needs a node process", "remove shared=False")
     _check_effects(config, restore_if_missing)
     _check_extras(config)
+    if config.backup.protect and _is_pipe(config.backup.encryption_key_file):
+        raise _refusal("encryption_key_file", "is a pipe, which the node process can't read", "use a file")
     if not (shared or reasons) and (refusal := refusal_of_root(data_dir)):
         if shared is False or given:
             raise refusal
@@ -127,6 +131,10 @@ def _check_effects(config: Config, restore_if_missing: bool) -> None:
 
 def _changed(section: Any, default: Any) -> list[str]:
     return [one.name for one in fields(section) if getattr(section, one.name) != getattr(default, one.name)]
+
+
+def _is_pipe(path: str) -> bool:
+    return os.path.exists(path) and Path(path).is_fifo()
 
 
 def _check_extras(config: Config) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from neumann.backends.keys import create_key_file, read_key_file
 from neumann.config import BackupConfig
 from neumann.errors import ConfigError
@@ -52,3 +53,9 @@ async def test_a_node_refuses_a_pipe_before_it_changes_anything(key_file, tmp_pa
             pass
     assert raised.value.detail == {"key": "encryption_key_file"}
     assert not os.path.exists(config.node.data_dir)
+
+
+def test_a_protected_store_refuses_a_pipe(key_file, tmp_path):
+    with piped(key_file) as pipe, pytest.raises(ConfigError) as raised:
+        neumann.sync.open(tmp_path / "data", protect=f"{tmp_path}/repo", encryption_key_file=pipe).close()
+    assert raised.value.detail == {"key": "encryption_key_file"}
