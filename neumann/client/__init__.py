@@ -7,6 +7,8 @@ link.py        one connection
 rows.py        rows and batch operations
 tables.py      typed tables; models.py converts their values
 arguments.py   argument validation
+queue.py       job queues; jobs.py has their rows, blocking_queue.py has them for neumann.sync
+turn.py        a mutex whose waiters share an outage
 watch.py       watches
 transaction.py transactions; blocking_transaction.py has them for neumann.sync
 locks.py       locks; lock_queue.py has their waiters, urgent.py their connection

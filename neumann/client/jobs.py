@@ -65,8 +65,11 @@ class Enqueuing(Watchable):
         return RealClock.wall_ns
 
     def _now_ns(self) -> int:
-        """Strictly increasing, so that the jobs of one store keep their order."""
-        self._last_ns = now_ns = max(self._last_ns + 1, self._wall_ns())
+        """Strictly increasing, so that the jobs of one store keep their order. It follows a large step back,
+        though: after the clock was wrong once, time would stand still in the future."""
+        if (now_ns := self._wall_ns()) <= self._last_ns < now_ns + NS_PER_S:
+            now_ns = self._last_ns + 1
+        self._last_ns = now_ns
         return now_ns
 
     def _new_job(self, queue: str, value: Any, delay_s: float, job_id: str = "") -> tuple[str, Put]:

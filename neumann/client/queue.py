@@ -22,6 +22,7 @@ from neumann.client import arguments
 from neumann.client.jobs import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, Enqueuing, Job, queue_name
 from neumann.client.locks import TTL_S_MIN, Lock
 from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
+from neumann.client.turn import Turn
 from neumann.client.watch import WATCH_S
 from neumann.errors import BadInput, Compacted, ConditionFailed, LockLost, NeumannError, QueueTimeout
 from neumann.format.command import EXPIRES_S_MAX, check_expiry, pack_value, unpack_value
@@ -105,7 +106,7 @@ class _Head:
 
     def __init__(self, store: Queues, name: str) -> None:
         self._store, self._prefix = store, key(name)
-        self._turn = asyncio.Lock()
+        self._turn = Turn()
         self._rows: deque[Row] = deque()
         self._scans = self._seekers = 0
         self._is_whole = self._has_skipped = False
@@ -134,10 +135,12 @@ class _Head:
         self._rows, self._is_whole = deque(row for row in rows if row.key not in busy), len(rows) < limit
         self._has_skipped = len(self._rows) < len(rows)
 
-    async def wait(self, since: int, until_ns: float) -> None:
-        """Until that time, or until a row that was written after that index is due."""
+    async def wait(self, since: int, until_ns: float, deadline_s: float) -> None:
+        """Until that time, or until a row that was written after that index is due. The deadline is in the
+        event loop's time, which does not jump."""
+        now_s, now_ns = asyncio.get_running_loop().time, self._store._now_ns
         with suppress(Compacted):
-            while (left_s := (until_ns - self._store._now_ns()) / NS_PER_S) > 0:
+            while (left_s := min((until_ns - now_ns()) / NS_PER_S, deadline_s - now_s())) > 0:
                 changes, since = await self._store._changes(DUE, self._prefix, since, min(left_s, WATCH_S))
                 until_ns = min([until_ns, *(split_key(one[0])[1] for one in changes if one[1] is not None)])
 
@@ -178,13 +181,13 @@ class Delivery(Lock):
                             return job
                 finally:
                     head.busy.discard(row.key)
-            elif (left_s := deadline_s - loop.time()) <= 0:
+            elif loop.time() >= deadline_s:
                 message = f"the queue {self._queue!r} had no due job within {self._wait_s:g} s"
                 raise QueueTimeout(message, detail={"queue": self._queue})
             elif since is None:
                 since = await db.index()  # a busy worker saves this request, and an idle one scans again
             else:
-                await head.wait(since, min(due_ns, db._now_ns() + left_s * NS_PER_S))
+                await head.wait(since, due_ns, deadline_s)
                 since = None
 
     async def _claim(self, row: Row) -> Job | None:
@@ -196,17 +199,28 @@ class Delivery(Lock):
         timer, sent_s = self._timer(job.id, self._ttl, self._ttl), loop.time()
         lease = Put(LEASES, job._key, job.attempts, expires_in=self._ttl)
         claim = Delete(DUE, row.key, row.revision), Put(TAKEN, job._key, taken), timer, lease
-        self._name, self._number = job._key, await self._commit(claim)
-        self._extend(sent_s)
-        if loop.time() >= self._expires_s - self._ttl / 2:  # the response was late
-            try:
+        claiming, job._timer = asyncio.create_task(self._commit(claim)), timer.key
+        try:
+            await asyncio.wait([claiming])  # a cancellation leaves it running
+            self._name, self._number = job._key, claiming.result()
+            self._extend(sent_s)
+            if loop.time() >= self._expires_s - self._ttl / 2:  # the response was late
                 await self._renew(loop.time() + self._ttl)
-            except LockLost:
-                return None
-        job._lease, job._timer, job._is_valid = self._number, timer.key, self._is_valid
+        except LockLost:
+            return None
+        except asyncio.CancelledError:
+            undoing = self._db._background.spawn(self._undo(claiming, job, row))
+            await asyncio.wait([undoing], timeout=_CANCELLED_S)
+            raise
+        job._lease, job._is_valid = self._number, self._is_valid
         job.value = unpack_value(pack_value(job.value))  # the block may change it, but not for a retry
         self._job, self._taken, self._renewing = job, taken, asyncio.create_task(self._keep_alive())
         return job
+
+    async def _undo(self, claiming: asyncio.Task[int], job: Job, row: Row) -> None:
+        """Put back a job that no block has seen, with its attempts. If that fails, its timer returns it."""
+        job._lease = await claiming
+        await self._commit([*job._removal(), Put(DUE, row.key, row.value)])
 
     async def _check_on(self, timer: Row) -> None:
         """Drop the timer of a finished delivery, postpone that of a running one, or return the job."""

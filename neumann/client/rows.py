@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from neumann.client import arguments
 from neumann.client.arguments import text
+from neumann.client.turn import Turn
 from neumann.env.clock import RealEntropy
 from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge, Unavailable
 from neumann.format import command
@@ -197,14 +198,14 @@ class Rows(ABC):
 
     async def _update(self, update: Update, function: Callable[[Any], T]) -> T:
         row = asyncio.get_running_loop(), update.table, update.key
-        async with self._turns.setdefault(row, asyncio.Lock()):  # queue, rather than conflict with each other
+        async with self._turns.setdefault(row, Turn()):  # queue, rather than conflict with each other
             while True:
                 value = function(await update.read())
                 if await update.write(value):
                     return value
 
     @cached_property
-    def _turns(self) -> WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str, str], asyncio.Lock]:
+    def _turns(self) -> WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str, str], Turn]:
         return WeakValueDictionary()
 
     @cached_property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -14,7 +15,8 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN
-from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout, TooLarge
+from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout, TooLarge, Unavailable
+from neumann.format.command import EXPIRY_LEVEL
 from neumann.store import view
 from tests.support import nodes
 from tests.support.cluster import Cluster
@@ -176,6 +178,62 @@ async def test_a_cancelled_worker_returns_its_job(db):
     worker.cancel()
     async with queue.take(wait_s=60) as job:
         assert job.attempts == 2
+
+
+async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, monkeypatch):
+    queue, commit = db.queue("q"), db._commit
+    await queue.put(1)
+
+    async def cancelling(plain):
+        monkeypatch.undo()
+        index = await commit(plain)
+        worker.cancel()
+        await asyncio.sleep(0)
+        return index
+
+    async def work():
+        async with queue.take(lease_s=600, attempts_max=1):
+            pytest.fail("the block of a cancelled take ran")
+
+    monkeypatch.setattr(db, "_commit", cancelling)
+    worker = asyncio.create_task(work())
+    await asyncio.wait([worker])
+    assert worker.cancelled()
+    async with queue.take(wait_s=30) as job:
+        assert (job.value, job.attempts) == (1, 1)
+    assert await db.tables() == []
+
+
+async def test_a_clock_that_was_wrong_once_leaves_no_trace(db):
+    queue, wall_ns = db.queue("q"), db._wall_ns
+    db._wall_ns = lambda: wall_ns() + 86_400 * 10**9
+    assert await drain(queue) == []
+    db._wall_ns = wall_ns
+    await queue.put(1, delay_s=0.01)
+    async with asyncio.timeout(30), queue.take() as job:
+        assert job.value == 1
+
+
+async def test_wait_s_does_not_depend_on_the_wall_clock(db):
+    times = iter(range(db._wall_ns(), 0, -3600 * 10**9))
+    db._wall_ns = lambda: next(times)
+    with pytest.raises(QueueTimeout):
+        async with asyncio.timeout(30), db.queue("q").take(wait_s=0.1):
+            pass
+
+
+async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up(monkeypatch):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        db, counts = neumann.connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout_s=0.2), Counter()
+        db._level = EXPIRY_LEVEL  # as if it had been connected before the outage
+        for name in ("_page", "_read"):
+            counted(monkeypatch, db, name, counts)
+        calls = [call for _ in range(10) for call in (drain(db.queue("q")), db.increment("t", "k"))]
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+        await db.close()
+    assert {type(error) for error in errors} == {Unavailable}
+    assert counts == {"_page": 2, "_read": 2}
 
 
 async def test_workers_of_one_store_do_not_collide(db):

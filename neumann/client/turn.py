@@ -1,0 +1,32 @@
+"""A mutex for tasks that would otherwise send conflicting or identical requests."""
+
+from __future__ import annotations
+
+import asyncio
+
+from neumann.errors import Unavailable
+
+
+class Turn:
+    """An asyncio lock whose waiters share an outage. Otherwise each would add `timeout_s` to the next's wait.
+
+    A task that has waited through a whole turn that ended in Unavailable raises that too."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._count = self._failed = 0
+        self._message = ""
+        self._remedy = ""
+
+    async def __aenter__(self) -> None:
+        count = self._count
+        await self._lock.acquire()
+        if self._failed > count:
+            self._lock.release()
+            raise Unavailable(self._message, remedy=self._remedy)
+        self._count += 1
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if type(error) is Unavailable:  # its subclasses are raised without a wait
+            self._failed, self._message, self._remedy = self._count, error.message, error.remedy
+        self._lock.release()
