@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -15,7 +16,7 @@ from apscheduler.schedulers.background import BackgroundScheduler
 
 import neumann.sync
 from neumann.contrib import django
-from neumann.contrib.apscheduler import NeumannJobStore
+from neumann.contrib.apscheduler import NeumannJobStore, NeumannScheduler
 from tests.support.pages import DOCS, blocks
 
 SETTINGS, SCHEDULER = (block.text for block in blocks(DOCS / "guides/frameworks.md"))
@@ -78,6 +79,34 @@ from django.contrib.sessions.backends.cache import SessionStore
 @pytest.mark.slow
 def test_the_leader_runs_the_job(tmp_path):
     assert run(SCHEDULER, tmp_path) == "the report has run"
+
+
+@pytest.mark.parametrize("fault", ["removed", "outage"])
+def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
+    has_failed, has_run = threading.Event(), threading.Event()
+
+    class Store(NeumannJobStore):
+        def update_job(self, job):
+            self._db = db if fault == "removed" else closed
+            try:
+                self.remove_job(job.id)
+                super().update_job(job)
+            finally:
+                self._db = db
+                has_failed.set()
+
+    closed = neumann.sync.open(tmp_path / "closed")
+    closed.close()
+    with neumann.sync.open(tmp_path / "store") as db:
+        scheduler = NeumannScheduler(jobstores={"default": Store(db)}, jobstore_retry_interval=0.05)
+        scheduler.add_jobstore("memory", "other")
+        scheduler.add_job(int, "interval", days=1, next_run_time=datetime.now(UTC), misfire_grace_time=None)
+        scheduler.start()
+        assert has_failed.wait(60)
+        scheduler.remove_all_jobs()
+        scheduler.add_job(has_run.set, jobstore="other", misfire_grace_time=None)
+        assert has_run.wait(60)
+        scheduler.shutdown()
 
 
 def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):

@@ -13,11 +13,35 @@ from datetime import datetime
 
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
+from apscheduler.schedulers.background import BackgroundScheduler
 
 import neumann.sync
 from neumann import Delete, Operation, Put, Row, key, split_key
-from neumann.errors import ConditionFailed
+from neumann.env.clock import RealClock
+from neumann.errors import ConditionFailed, NeumannError
 from neumann.format.command import prefix_end
+from neumann.format.times import NS_PER_S
+
+
+class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
+    """A BackgroundScheduler that survives errors of its job store.
+
+    APScheduler's thread ends at one. Its process would go on leading, so no instance would run a job."""
+
+    _retry_s = 0.0
+
+    def _process_jobs(self) -> float | None:
+        if (left_s := self._retry_s - RealClock.monotonic_ns() / NS_PER_S) > 0:
+            return left_s  # a job whose run could not be recorded would run again at each wakeup
+        try:
+            wait_s: float | None = super()._process_jobs()
+        except JobLookupError:  # another process has removed a job that was due
+            return 0
+        except NeumannError as error:
+            wait_s = self.jobstore_retry_interval
+            self._logger.warning("Error in the job store, retrying in %g s: %s", wait_s, error)
+            self._retry_s = RealClock.monotonic_ns() / NS_PER_S + self.jobstore_retry_interval
+        return wait_s
 
 
 class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
