@@ -9,6 +9,7 @@ import http.server
 import logging
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -162,7 +163,7 @@ def test_only_old_uploads_are_aborted(front, monkeypatch):
     backend = S3Backend(f"{THERE}/abandoned")
     upload = backend.upload("table")
     upload.write(b"1")
-    backend.abort_uploads(0)
+    backend.abort_uploads(time.time_ns() - 3600 * 10**9)
     assert backend._request("list_multipart_uploads", "", Prefix="objects/abandoned/")["Uploads"]
     backend.abort_uploads(2**63)
     assert "Uploads" not in backend._request("list_multipart_uploads", "", Prefix="objects/abandoned/")

@@ -115,9 +115,9 @@ def aws_command() -> list[str]:
 def store() -> Iterator[Store]:
     """A moto_server. Its content is lost when it ends."""
     (port,) = free_ports(1)
-    server = Path(sys.executable).parent / "moto_server"
+    server = Path(__file__).with_name("moto_server.py")
     process = subprocess.Popen(
-        [str(server), "-H", "127.0.0.1", "-p", str(port)],
+        [sys.executable, "-P", str(server), "-H", "127.0.0.1", "-p", str(port)],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )

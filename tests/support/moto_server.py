@@ -1,0 +1,24 @@
+"""moto's S3 server, with one correction: it dates every multipart upload 2010.
+
+A backup aborts uploads that are a day old, so it would abort those that another process has just started.
+"""
+
+import time
+
+from moto import server
+
+_FIXED_DATE = b"2010-11-10T20:48:33"
+
+
+class _Application(server.DomainDispatcherApplication):
+    def __call__(self, environ, start_response):
+        body = super().__call__(environ, start_response)
+        if environ["REQUEST_METHOD"] != "GET" or "uploads" not in environ["QUERY_STRING"].split("&"):
+            return body
+        now = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime()).encode()
+        return [b"".join(body).replace(_FIXED_DATE, now)]
+
+
+if __name__ == "__main__":
+    server.DomainDispatcherApplication = _Application
+    server.main()
