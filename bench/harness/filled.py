@@ -24,7 +24,7 @@ from neumann.restore.adopt import empty_base, write_member
 from neumann.store import jobs
 from neumann.store.compaction import choose, drops_tombstones, install
 from neumann.store.manifests import load_newest, write_manifest
-from neumann.store.memtable import sorted_columns
+from neumann.store.memtable import sorted_runs
 from neumann.store.table_writer import write_runs
 
 TABLE = "rows"
@@ -78,7 +78,7 @@ def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Man
         for number in numbers:
             revision += 1
             fresh[command.row_key(TABLE, key(number))] = value(rng), revision, revision
-        flushed = write_runs(disk, str(directory), [sorted_columns(fresh)], base.block_bytes)
+        flushed = write_runs(disk, str(directory), sorted_runs(fresh), base.block_bytes)
         assert flushed is not None
         manifest = manifest._replace(
             point=LogPoint(revision, 1, revision), time_ns=revision, tables=(flushed, *manifest.tables)
@@ -98,7 +98,7 @@ def overlapping_tables(directory: Path, count: int, rows: int) -> list[str]:
         rng = random.Random(number)
         part = numbers[number * rows : (number + 1) * rows]
         fresh: dict[str, Version] = {command.row_key(TABLE, key(n)): (value(rng), n + 1, n + 1) for n in part}
-        written = write_runs(disk, str(directory), [sorted_columns(fresh)], BLOCK_BYTES)
+        written = write_runs(disk, str(directory), sorted_runs(fresh), BLOCK_BYTES)
         assert written is not None
         names.append(written.name)
     return names
