@@ -1,9 +1,12 @@
 """The progress callback of long-running calls."""
 
-from collections.abc import Callable
+from typing import Protocol
 
-Progress = Callable[[int, int], None]
-"""Called with (work done, total work). Each caller names its unit: bytes, files or log entries."""
+
+class Progress(Protocol):
+    """A function of (work done, total work). Each caller names its unit: bytes, files or log entries."""
+
+    def __call__(self, done: int, total: int, /) -> None: ...
 
 
 def no_progress(done: int, total: int) -> None:

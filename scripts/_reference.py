@@ -287,11 +287,15 @@ def python() -> Iterator[str]:
     yield from ("", "## Type aliases", "")
     yield from table(
         ("name", "type", "meaning"),
-        (
-            (f"`{name}`", f"`{_unqualified(str(getattr(neumann, name)))}`", meaning)
-            for name, meaning in _ALIASES.items()
-        ),
+        ((f"`{name}`", f"`{_spelled(getattr(neumann, name))}`", text) for name, text in _ALIASES.items()),
     )
+
+
+def _spelled(alias: Any) -> str:
+    """An alias as it is written, and the protocol of a callback as its signature."""
+    if inspect.isclass(alias):
+        return str(inspect.signature(alias.__call__)).replace("self, ", "")
+    return _unqualified(str(alias))
 
 
 def _unqualified(annotation: str) -> str:

@@ -58,7 +58,7 @@ def _python() -> Iterator[tuple[str, Fact]]:
     for module in (neumann, neumann.sync):
         for name in module.__all__:
             value, place = getattr(module, name), f"python {module.__name__}.{name}"
-            yield place, _signature(value) if inspect.isfunction(value) else "there"
+            yield place, "there" if inspect.isclass(value) or not callable(value) else _signature(value)
             if not inspect.isclass(value):
                 continue
             for method, function in inspect.getmembers(value, inspect.isfunction):
