@@ -109,7 +109,7 @@ class _Head:
         self._turn = Turn()
         self._rows: deque[Row] = deque()
         self._scans = self._seekers = 0
-        self._is_whole = self._has_skipped = False
+        self._has_all = self._has_skipped = False
         self.busy: set[str] = set()
 
     async def first(self) -> tuple[Row | None, float]:
@@ -117,7 +117,7 @@ class _Head:
         scans, self._seekers = self._scans, self._seekers + 1
         try:
             async with self._turn:
-                while self._scans == scans or not (self._rows or self._is_whole):  # none since this call
+                while self._scans == scans or not (self._rows or self._has_all):  # none since this call
                     await self._scan()
                 due_ns = split_key(self._rows[0].key)[1] if self._rows else math.inf
                 if due_ns > (now_ns := self._store._now_ns()):
@@ -129,10 +129,10 @@ class _Head:
             self._seekers -= 1
 
     async def _scan(self) -> None:
-        self._rows, self._is_whole, self._scans = deque(), False, self._scans + 1
+        self._rows, self._has_all, self._scans = deque(), False, self._scans + 1
         busy, limit = set(self.busy), len(self.busy) + self._seekers
         rows = [row async for row in self._store.scan(DUE, prefix=self._prefix, limit=limit)]
-        self._rows, self._is_whole = deque(row for row in rows if row.key not in busy), len(rows) < limit
+        self._rows, self._has_all = deque(row for row in rows if row.key not in busy), len(rows) < limit
         self._has_skipped = len(self._rows) < len(rows)
 
     async def wait(self, since: int, until_ns: float, deadline_s: float) -> None:

@@ -5,7 +5,7 @@ row that was read is a condition. The leader checks the scanned ranges (replica/
 reads may contradict each other, so they are also validated before a read-only result or an exception is
 passed on.
 
-`Attempt` and `Attempts` hold the logic. `Transaction` and `SyncTransaction` (blocking.py) only call it.
+`Attempt` and `Attempts` hold the logic. `Transaction` and its sync twin only call it.
 """
 
 from __future__ import annotations
