@@ -179,9 +179,10 @@ def _rival(contents: Contents, since_ns: int) -> str:
         if other.timeline == contents.own or other.ended or other.last_time_ns < since_ns:
             continue
         if other.last_time_ns > made_ns:
+            when = f"{time_text(made_ns, 0)}, when " if made_ns else ""  # the first timeline has no time
             return (
                 f"timeline {other.timeline} may be alive: it has not ended, and its log continues after "
-                f"{time_text(made_ns, 0)}, when {contents.own} was created. If it is not needed: "
+                f"{when}{contents.own} was created. If it is not needed: "
                 + admin_command("timeline-retire", other.timeline)
             )
     return ""

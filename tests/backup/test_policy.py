@@ -249,6 +249,15 @@ def test_nothing_expires_while_another_timeline_may_be_alive():
     world.check()
 
 
+def test_the_first_timeline_is_not_dated_1970():
+    world = World()
+    live(world, "days", 3)
+    other = Timeline(2, 1)
+    world.timelines[other] = TimelineItem(other, FIRST, ENTRIES, JUMP, world.now_ns, False, world.now_ns)
+    held = world.expire().held
+    assert str(other) in held and "1970" not in held
+
+
 def test_nothing_goes_without_a_verified_backup():
     world = World()
     live(world, "unverified", 400)
