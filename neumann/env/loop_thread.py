@@ -207,12 +207,36 @@ def _closed() -> OutcomeUnknown:
     return OutcomeUnknown("the store was closed during this call", remedy="close it after its last use")
 
 
+class _Mutex:
+    """A lock whose waiters share an outage, as tasks do in client/turn.py: a thread that has waited through a
+    whole turn that ended in Unavailable raises that too."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._count = self._failed = 0
+        self._message = self._remedy = ""
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        count = self._count
+        with self._lock:
+            if self._failed > count:
+                raise Unavailable(self._message, remedy=self._remedy)
+            self._count += 1
+            try:
+                yield
+            except Unavailable as error:
+                if type(error) is Unavailable:  # its subclasses are raised without a wait
+                    self._failed, self._message, self._remedy = self._count, error.message, error.remedy
+                raise
+
+
 class Turns:
     """One mutex for each name that is in use, so that threads update a row one after another."""
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
-        self._mutexes: WeakValueDictionary[str, threading.RLock] = WeakValueDictionary()
+        self._mutexes: WeakValueDictionary[str, _Mutex] = WeakValueDictionary()
         self._held: dict[int, tuple[str, ...]] = {}
 
     @contextlib.contextmanager
@@ -225,8 +249,8 @@ class Turns:
         if name in outer:
             raise BadInput(f"the update function of {name} can't update that row itself")
         with self._guard:
-            mutex = self._mutexes.setdefault(name, threading.RLock())
-        with contextlib.nullcontext() if outer else mutex:
+            mutex = self._mutexes.setdefault(name, _Mutex())
+        with contextlib.nullcontext() if outer else mutex.held():
             self._held[thread] = (*outer, name)
             try:
                 yield
