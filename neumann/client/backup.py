@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import neumann.upgrade_guard  # noqa: F401
@@ -13,10 +14,12 @@ from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import BackupResult, take_backup
 from neumann.env.owner import PathLike, absolute_path, path_text
 from neumann.env.threads import Bridge
+from neumann.errors import NeumannError, NotFound
 from neumann.format.names import SNAPSHOTS
 from neumann.progress import Progress
 
 AdminCall = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
+_FIRST_UPLOAD_S = 10.0
 
 
 async def back_up(
@@ -32,7 +35,15 @@ async def back_up(
     cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
 
     def work() -> BackupResult:
-        with opened(location, absolute_path(key_file) if key_file else "") as (env, files):
+        key_path = absolute_path(key_file) if key_file else ""
+        with ExitStack() as stack:
+            try:
+                env, files = stack.enter_context(opened(location, key_path))
+            except NotFound:  # a new store creates its `protect` directory with its first upload
+                with suppress(NeumannError):  # the second attempt reports a directory that is still missing
+                    if cluster.info().get("protect") == location:
+                        bridge.wait(lambda: operation("archive_flush", {"timeout_s": _FIRST_UPLOAD_S}))
+                env, files = stack.enter_context(opened(location, key_path))
             if key_file is None:
                 status = bridge.wait(lambda: operation("status", {}))
                 refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)
