@@ -120,6 +120,14 @@ def test_get_prints_a_null_value(online):
     assert online("get", "nulls", "k")[:2] == (0, "null\n")
 
 
+def test_an_import_into_a_closed_store_fails_without_retries(admin, tmp_path, monkeypatch):
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.put("t", "k", 1)
+    (tmp_path / "rows.jsonl").write_text('{"table": "t", "key": "a", "value": 1}\n')
+    monkeypatch.setattr("neumann.cli.rows.node_rows.time.sleep", lambda _: pytest.fail("it retried"))
+    assert admin("import", tmp_path / "rows.jsonl", "--data-dir", tmp_path / "data").code == 8
+
+
 def test_a_refused_row_harms_no_other(db: neumann.sync.Store, online: Admin, tmp_path: Path) -> None:
     """Some are refused here, and those that are too large by the server, in the middle of a batch."""
     file = tmp_path / "mixed.jsonl"

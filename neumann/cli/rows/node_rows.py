@@ -41,6 +41,7 @@ class NodeRows:
 
     def __init__(self, call: Call) -> None:
         self._call = call
+        self._has_responded = False
 
     def tables(self) -> list[str]:
         return list(self._request("GET", "/kv").body["tables"])
@@ -116,9 +117,13 @@ class NodeRows:
         deadline_s = time.monotonic() + self._call.timeout_s
         while True:
             try:
-                return self._call.node.request(method, path, params=params, body=body)
+                reply = self._call.node.request(method, path, params=params, body=body)
+                self._has_responded = True
+                return reply
             except (Unavailable, OutcomeUnknown) as error:
                 is_final = isinstance(error.__context__, KeyboardInterrupt | ConnectionRefusedError)
+                # Without a socket the store is closed. Later, its node process may only be restarting.
+                is_final |= isinstance(error.__context__, FileNotFoundError) and not self._has_responded
                 if is_final or time.monotonic() + _RETRY_S > deadline_s:
                     raise
                 time.sleep(_RETRY_S)
