@@ -274,9 +274,10 @@ class Client(Store):
                     raise
             except NeumannError as caught:
                 if is_open and isinstance(caught, Unauthorized):  # a token was revoked between two attempts
-                    raise OutcomeUnknown(
-                        f"the outcome of a write is unknown, and it cannot be resent: {caught.message}",
-                        remedy="with a valid token, read the row to see whether it took effect",
+                    raise type(caught)(
+                        f"{caught.message}; an earlier attempt of this write may have taken effect",
+                        remedy=caught.remedy,
+                        detail={**caught.detail, "outcome_unknown": True},
                     ) from caught
                 invalid = caught if isinstance(caught, BadInput) else None
                 if is_void or not (is_open and (ranges or invalid)):

@@ -164,11 +164,12 @@ async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
             await db.put("t", "k", 1)
 
 
-@pytest.mark.parametrize(("first", "raised"), [(HANG_UP, OutcomeUnknown), (Unavailable("!"), Unauthorized)])
-async def test_a_revoked_token_says_nothing_about_an_unanswered_attempt(first: Any, raised: type) -> None:
+@pytest.mark.parametrize("first", [HANG_UP, Unavailable("no leader")])
+async def test_a_revoked_token_says_nothing_about_an_unanswered_attempt(first: Any) -> None:
     async with server(writes(first, Unauthorized("revoked"))) as address, neumann.connect(address) as db:
-        with pytest.raises(raised):
+        with pytest.raises(Unauthorized) as raised:
             await db.put("t", "k", 1)
+    assert raised.value.detail.get("outcome_unknown", False) == (first is HANG_UP)
 
 
 async def test_an_outcome_of_an_earlier_try_counts() -> None:
