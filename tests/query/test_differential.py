@@ -42,14 +42,20 @@ def quoted(name: str) -> str:
     return f'"{name}"'
 
 
-def both(rng: random.Random, directory: Path, rows: int = 40) -> tuple[View, apsw.Connection]:
-    """The same rows as tables of neumann and of SQLite."""
+def both(
+    rng: random.Random, directory: Path, rows: int = 40, indexed: bool = True
+) -> tuple[View, apsw.Connection]:
+    """The same rows as tables of neumann and of SQLite.
+
+    Before SQLite 3.55, a lookup in an index ignores the collation of `IN (SELECT ...)`. Statements that have
+    one need `indexed=False` to get the right result from every version."""
     state, peer = State(), apsw.Connection(":memory:")
     columns = ", ".join(f'"{field}"' for field in FIELDS)
+    constraint, option = ("PRIMARY KEY", "WITHOUT ROWID") if indexed else ("", "")
     for table in TABLES:
         peer.execute(
-            f"CREATE TABLE {table}(key TEXT PRIMARY KEY NOT NULL, revision INTEGER NOT NULL,"
-            f" time TEXT NOT NULL, {columns}) WITHOUT ROWID"
+            f"CREATE TABLE {table}(key TEXT {constraint} NOT NULL, revision INTEGER NOT NULL,"
+            f" time TEXT NOT NULL, {columns}) {option}"
         )
         keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(rows))], rows)
         for number, key in enumerate(keys):
@@ -233,7 +239,7 @@ def join(rng):
 @pytest.mark.parametrize("seed", range(4))
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
-    view, peer = both(rng, tmp_path, rows=18)
+    view, peer = both(rng, tmp_path, rows=18, indexed=False)
     nonempty = 0
     for _ in range(150):
         sql = join(rng)
@@ -247,7 +253,7 @@ def test_joins_and_subqueries(tmp_path, seed):
     "values", ["SELECT n", "(SELECT n)", "VALUES (n)", "n", "n, 'b'", "'A' COLLATE NOCASE"]
 )
 def test_a_collation_that_reaches_in_through_an_alias(tmp_path, values):
-    view, peer = both(random.Random(3), tmp_path)
+    view, peer = both(random.Random(3), tmp_path, indexed=False)
     assert rows_of(view, "SELECT key FROM cities WHERE lower(key) = 'a'") == [("A",), ("a",)]
     sql = f"SELECT key, 'A' COLLATE NOCASE AS n FROM cities WHERE key IN ({values}) ORDER BY key"
     assert rows_of(view, sql) == list(peer.execute(sql))
