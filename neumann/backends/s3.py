@@ -399,6 +399,7 @@ class S3Backend(Backend):
         """Turn botocore's errors into ours. botocore has already retried the transient ones."""
         errors, path = self._client.get()[0], self.path(key)
         from botocore.parsers import ResponseParserError  # `get` has reported it if botocore is missing
+        from urllib3.exceptions import HTTPError  # older botocore lets it escape from a short error body
 
         try:
             yield
@@ -428,7 +429,7 @@ class S3Backend(Backend):
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
             raise _failed(path, error, _BareNotFound if status == 404 else Unavailable) from error
-        except errors.BotoCoreError as error:
+        except (errors.BotoCoreError, HTTPError) as error:
             raise _failed(path, error) from error
         except (ResponseParserError, RecursionError) as error:  # botocore recurses on endless redirects
             raise _failed(path, f"the reply to {operation} is not that of S3") from error
