@@ -81,6 +81,7 @@ def test_disks_after_failover_and_restart(cluster: Cluster) -> None:
     leader.start("--bootstrap")
     cluster.wait_serving()
     load(cluster.contact, 3)
+    compare_disks(cluster)  # a member that still lags would install a snapshot, and skip the next segment
     # This seals what follows the newest published snapshot, so that there is a sealed segment to compare.
     leader.must_admin("restore-point", "compared", "--no-wait")
     comparison = compare_disks(cluster)
