@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import socket
 import socketserver
@@ -19,6 +18,7 @@ from tests.procedures import readme
 from tests.support import programs
 from tests.support.cluster import Cluster, Member, must, run
 from tests.support.pages import DOCS, blocks
+from tests.support.ports import first_readable
 
 PAGE = DOCS / "guides/http.md"
 PRINTED = "http://127.0.0.1:9090"
@@ -86,7 +86,7 @@ def losing_first_responses(node: Member) -> Iterator[str]:
             with socket.create_connection((node.host, node.admin_port)) as onward:
                 request = b""
                 while True:
-                    source = select.select([self.request, onward], [], [])[0][0]
+                    source = first_readable(self.request, onward)
                     data = source.recv(65536)
                     if not data or (source is onward and request not in seen):
                         seen.add(request)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import http.client
 import os
-import select
 import shutil
 import socket
 import socketserver
@@ -26,6 +25,7 @@ from typing import Any, NamedTuple
 
 from tests.support import remotes
 from tests.support.cluster import Cluster, Member
+from tests.support.ports import first_readable
 
 PLACES = ("directory", "host", "store")
 EVENTS = {
@@ -84,9 +84,7 @@ class Link(socketserver.ThreadingTCPServer):
             for one in (client, server):
                 one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             last = client
-            while (source := select.select([client, server], [], [])[0][0]) and (
-                data := source.recv(1 << 16)
-            ):
+            while (source := first_readable(client, server)) and (data := source.recv(1 << 16)):
                 if outage := self._outage:
                     while outage == "hang" and client.recv(1 << 16):
                         pass  # also after the outage, until the client gives up
