@@ -16,6 +16,8 @@ from tests.support.quick import is_quick
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
 settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# For the quick suite. `--hypothesis-seed` would conflict with hypothesis's own defaults where CI is set.
+settings.register_profile("fixed", settings.get_profile("shared"), derandomize=True, database=None)
 settings.load_profile("shared")
 
 # A shell starts background jobs with SIGINT ignored. Tests send it, and their programs would inherit that.
