@@ -23,11 +23,8 @@ loop does not starve other tasks, and concurrent writers find each other."""
 def read_now(replica: Replica | None, row: str, *, may_block: bool = False) -> PeekResult:
     """A linearizable read without a Raft round, in any thread. COLD if the ordinary path must do it.
 
-    Without other members no other leader can exist, and a write is acknowledged only after it was applied
-    here. `may_block` allows a read from disk."""
-    if replica is None or not replica.leads or replica.state.ended is not None:
-        return COLD
-    if len(replica.raft.configuration.members) > 1:
+    `may_block` allows a read from disk."""
+    if replica is None or not replica.reads_alone:
         return COLD
     try:
         version = replica.store.get(row) if may_block else replica.store.peek(row)

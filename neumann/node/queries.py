@@ -31,6 +31,8 @@ _T = TypeVar("_T")
 _LIMIT_MAX = 10_000
 _PAGE_BYTES = 8 * 1024 * 1024
 """A page has to fit in one RPC message (limits.RPC_MESSAGE_BYTES_MAX)."""
+_READS_PER_YIELD = 8
+"""A read may complete without suspending. A caller in a loop must not starve the node."""
 QUERIES_MAX = 4
 """SQL statements that run concurrently. More would only multiply memory use and contend for the GIL."""
 
@@ -48,18 +50,23 @@ class LocalReads:
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        self._count = 0
 
     def replica(self) -> Replica:
         return self._host.running_replica()
 
     async def run(self, read: Callable[[Replica], asyncio.Future[_T]], timeout_s: float) -> _T:
         """The result of `read`, which is repeated if an install has replaced the replica meanwhile."""
+        self._count += 1
+        if not self._count % _READS_PER_YIELD:
+            await asyncio.sleep(0)
         ends_s = asyncio.get_running_loop().time() + timeout_s
         try:
             while True:
                 replica = self.replica()
                 try:
-                    return await wait_until(read(replica), ends_s)
+                    future = read(replica)
+                    return future.result() if future.done() else await wait_until(future, ends_s)
                 except Unavailable:
                     if self._host.replica is replica:
                         raise

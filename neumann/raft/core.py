@@ -148,6 +148,13 @@ class Raft:
         )
 
     @property
+    def is_alone(self) -> bool:
+        """Whether this node is the only member, and has applied the entry that made it so. Until then, a
+        removed member may have served rows that this node has not applied yet."""
+        state = self._state
+        return not state.memberships.others and state.memberships.index <= state.applied_index
+
+    @property
     def is_voter(self) -> bool:
         """Whether the configuration in force counts the vote of this node."""
         return self._state.is_voter

@@ -78,6 +78,12 @@ class Context(ABC):
         yet. Others may have decided in the meantime, so a leader creates no frame before it has stepped
         down."""
 
+    @property
+    def reads_alone(self) -> bool:
+        """Whether the applied state is linearizable without a read round; any thread may ask. Without other
+        members no other leader can exist, and no client learns of a write before it is applied here."""
+        return self.raft.is_alone and self.leads and self.state.ended is None
+
     def timeline_error(self) -> NeumannError | None:
         """Why this timeline takes no writes and confirms no reads any more; None while it lives."""
         ended = self.state.ended

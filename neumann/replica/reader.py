@@ -2,7 +2,8 @@
 
 A round gives an index at which all reads that wait for it are linearizable (batched ReadIndex, Raft thesis
 6.4). When this node has applied that index, it serves them. On the leader, the core does the round. On
-another node, the round is one call to the leader (`request_read_index`).
+another node, the round is one call to the leader (`request_read_index`). The only member needs no round
+(`Context.reads_alone`).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from neumann.errors import (
 )
 from neumann.format.node_files import Identity
 from neumann.replica.context import Context
+from neumann.replica.metrics import Histogram
 from neumann.replica.repair import Repair, as_error
 from neumann.replica.responses import Sink, Version
 from neumann.store.store import COLD
@@ -69,12 +71,17 @@ class Reader:
 
     def submit(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> None:
         """Read rows linearizably; each id is completed through its sink exactly once."""
-        if run := self._take(sink, ids, rows):
+        if self._context.reads_alone:
+            self._submit_now(sink, ids, rows, self._metrics.get_seconds)
+        elif run := self._take(sink, ids, rows):
             self._waiting.runs.append(run)
             self._schedule()
 
     def submit_stale(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> None:
         """Read this node's present state. Only reads from disk wait."""
+        self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
+
+    def _submit_now(self, sink: Sink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram) -> None:
         if self._ended is not None:
             sink.failed(ids, self._ended)
             sink.flush()
@@ -88,11 +95,15 @@ class Reader:
             self._serve_cold(run)
         else:
             return
-        self._metrics.stale_get_seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(ids))
+        seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(ids))
 
     def barrier(self) -> asyncio.Future[int]:
         """A read of no row: when the future is done, this node's state is fresh. It returns the index."""
-        return self._wait(self._waiting.barriers)
+        if not self._context.reads_alone:
+            return self._wait(self._waiting.barriers)
+        fresh: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        fresh.set_result(self._context.state.applied.index)
+        return fresh
 
     def read_index(self) -> asyncio.Future[int]:
         """For another node: the index that it has to apply so that its reads are linearizable.

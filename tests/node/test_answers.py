@@ -158,7 +158,8 @@ async def test_an_error_while_framing_writes_ends_the_replica(tmp_path: Path) ->
 async def test_an_error_at_the_start_of_a_round_of_reads_ends_the_replica(tmp_path: Path) -> None:
     """Bug: in an embedded node, an error at the start of a round of reads was only logged, and the readers
     waited for ever."""
-    async with one_node(config_of(tmp_path)) as node:
+    async with cluster(tmp_path) as running:
+        node = next(one.node for one in running if leads(one.node))
         replica = node.replica
         assert replica is not None
         refused = patch.object(replica.raft, "read_index", side_effect=AssertionError("no"))
