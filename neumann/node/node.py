@@ -47,6 +47,7 @@ class Node:
         self.failed = host.failed
         self._leader_calls = LeaderCalls(host)
         self._forwarded = ForwardedWrites(host, self._leader_calls)
+        self._lone_writer: Sink | None = None
         self._reads = LocalReads(host)
         self._tail_thread = host.env.io_thread("tail")
         self.counts = SnapshotCounts(host)
@@ -214,12 +215,15 @@ class Node:
 
     def submit_writes(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """The fast path of writes. Each id is answered through the sink. A node that does not lead forwards
-        them."""
-        replica = self.host.replica
-        if replica is not None and replica.raft.role == "leader":
-            replica.proposer.submit(sink, ids, commands)
-        else:
+        them. A caller's second single write in a row does not wait for others that could share its sync."""
+        replica, last_writer = self.host.replica, self._lone_writer
+        self._lone_writer = sink if len(ids) == 1 else None
+        if replica is None or replica.raft.role != "leader":
             self._forwarded.submit(sink, ids, commands)
+        elif sink is last_writer is self._lone_writer:
+            replica.write_now(sink, ids[0], commands[0])
+        else:
+            replica.proposer.submit(sink, ids, commands)
 
     def submit_gets(self, sink: Sink, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
         """The fast path of reads of single rows."""

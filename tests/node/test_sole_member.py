@@ -1,0 +1,94 @@
+"""The only member reads without a round, and commits the writes of a lone caller at once."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from neumann.env import io_thread
+from neumann.errors import NeumannError
+from neumann.format.command import row_key
+from neumann.node.direct import read_now
+from neumann.node.node import Node
+from neumann.replica.responses import FutureSink
+from neumann.runtime import real_env
+from neumann.store.store import COLD
+from tests.node.test_answers import _Counting
+from tests.support.nodes import config_of, configs_of, leads, one_node, put, start, until
+
+ROW = row_key("t", "a")
+
+
+def reads_at_once(node):
+    sink = FutureSink()
+    node.submit_gets(sink, (0,), (ROW,), stale=False)
+    futures = (sink.future, node.replica.reader.barrier())
+    (is_done,) = {future.done() for future in futures} | {read_now(node.replica, ROW) is not COLD}
+    for future in futures:
+        future.cancel()
+    return is_done
+
+
+async def test_reads_need_no_round_but_let_other_tasks_run(tmp_path):
+    async with one_node(config_of(tmp_path)) as node, asyncio.TaskGroup() as group:
+        assert reads_at_once(node)
+        for stale in (False, True):
+            turn = group.create_task(asyncio.sleep(0))
+            for _ in range(100):
+                await node.get("t", "a", stale)
+            assert turn.done()
+
+
+@pytest.mark.parametrize("removed", ["n1", "n2"])
+async def test_a_removal_that_is_not_applied_does_not_end_read_rounds(tmp_path, removed):
+    """Bug: a leader that had removed itself read without a round, while the other node could lead alone."""
+    configs = [replace(c, raft=replace(c.raft, election_timeout_ms=600)) for c in configs_of(tmp_path, 2)]
+    first, second = [await start(config) for config in configs]
+    node = first.node
+    try:
+        await until(lambda: leads(node) and node.replica.membership.has_caught_up("n2"), "n2 has joined")
+        await node.member_promote("n2")
+        replica = node.replica
+        assert not reads_at_once(node)
+        change = replica.raft.configuration.without(removed)
+        index = replica.proposer.propose_now(change)
+        assert replica.leads and not reads_at_once(node)
+        replica.pump()
+        await until(lambda: replica.applier.applied_index >= index, "the removal is applied")
+        assert reads_at_once(node) == (removed == "n2")
+    finally:
+        for one in (first, second):
+            with suppress(NeumannError):
+                await one.stop()
+
+
+async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
+    config = config_of(tmp_path)
+    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    node = await Node.start(config, real_env(), bootstrap=True)
+    try:
+        for _ in range(30):  # the disk has to prove fast
+            await node.write(put("a"))
+        await until(lambda: node.replica.snapshots.published is not None, "the first snapshot is made")
+
+        async def at_once(*sinks, count=1):
+            """How many of these writes were answered before the loop turned, and the syncs of all."""
+            await until(lambda: node.replica.durability.can_write_now(100), "it is idle")
+            buckets = node.replica.metrics.fsync_seconds.buckets
+            before, syncs = sum(s.answers["ok"] for s in {*sinks}), sum(buckets)
+            for sink in sinks:
+                node.submit_writes(sink, range(count), [put("a")] * count)
+            early = sum(s.answers["ok"] for s in {*sinks}) - before
+            total = before + count * len(sinks)
+            await until(lambda: sum(s.answers["ok"] for s in {*sinks}) == total, "all are answered")
+            return early, sum(buckets) - syncs
+
+        writers = [_Counting() for _ in range(4)]
+        assert [await at_once(*writers) for _ in range(2)] == [(0, 1), (0, 1)]
+        assert [await at_once(writers[0]) for _ in range(2)] == [(0, 1), (1, 1)]
+        assert await at_once(writers[0], count=8) == (0, 1)
+        assert await at_once(writers[0]) == (0, 1)
+    finally:
+        await node.stop()
