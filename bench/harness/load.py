@@ -73,6 +73,16 @@ def require(program: str, package: str) -> Path:
     return Path(found)
 
 
+def require_conda(program: str) -> Path:
+    """A program from conda-forge, in PATH or in the checkout's .cache. Missing says how to install it."""
+    prefix = _SOURCE.parent.parent / ".cache" / program
+    found = shutil.which(program) or shutil.which(prefix / "bin" / program)
+    if found is None:
+        command = f"micromamba create --yes --prefix {prefix} --channel conda-forge {program}"
+        raise Missing(f"{program} is not in PATH; install it with: {command}")
+    return Path(found)
+
+
 def require_etcd_client() -> None:
     """Raise Missing if the load generator was built without its etcd driver."""
     if not _CLIENT.is_dir():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import statistics
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,6 +30,16 @@ class Measured:
     rounds: tuple[Round, ...]
     ratio_of: Callable[[Round], float]
     peer: str = ""
+    more_ratios: tuple[tuple[str, str], ...] = ()
+    """(a figure of ours that is a ratio too, its meaning), to be printed below the first."""
+
+    @classmethod
+    def of_ratios(
+        cls, name: str, meanings: Mapping[str, str], rounds: Sequence[Round], peer: str
+    ) -> Measured:
+        """For several ratios, which are figures of ours and the keys of `meanings`. The first is `ratio`."""
+        (figure, meaning), *more = meanings.items()
+        return cls(name, meaning, tuple(rounds), lambda one: one[OURS][figure], peer, tuple(more))
 
     @property
     def ratio(self) -> float | None:
@@ -63,8 +73,13 @@ class Measured:
         }
 
     def ratio_line(self) -> str:
-        """The first line for a person."""
-        return f"{self.name:24} {self.ratio:6.2f}x {self.meaning}" if self.ratio is not None else self.name
+        """What a person reads first: a line for each ratio."""
+        if self.ratio is None:
+            return self.name
+        ours = self.side(OURS) or {}
+        more = [(ours[figure], meaning) for figure, meaning in self.more_ratios if figure in ours]
+        ratios = [(self.ratio, self.meaning), *more]
+        return "\n".join(f"{self.name:24} {ratio:6.2f}x {meaning}" for ratio, meaning in ratios)
 
     def lines(self) -> list[str]:
         """A line for each figure and side."""

@@ -37,7 +37,7 @@ class Rocks:
     """RocksDB with LZ4 blocks."""
 
     def __init__(self, directory: Path, cache_bytes: int) -> None:
-        rocksdict = _module("rocksdict")
+        rocksdict = require_module("rocksdict")
         table = rocksdict.BlockBasedOptions()
         table.set_bloom_filter(FILTER_BITS, False)
         table.set_block_cache(rocksdict.Cache(cache_bytes))
@@ -68,7 +68,7 @@ class Level:
     """LevelDB with Snappy blocks."""
 
     def __init__(self, directory: Path, cache_bytes: int) -> None:
-        self._store: Any = _module("plyvel").DB(
+        self._store: Any = require_module("plyvel").DB(
             str(directory), create_if_missing=True, lru_cache_size=cache_bytes, bloom_filter_bits=FILTER_BITS
         )
         self.get: Callable[[bytes], bytes | None] = self._store.get
@@ -99,7 +99,7 @@ def installed() -> dict[str, Kind]:
     found: dict[str, Kind] = {}
     for name, kind in KINDS.items():
         try:
-            _module(name)
+            require_module(name)
         except Missing as error:
             progress(str(error))
         else:
@@ -107,7 +107,8 @@ def installed() -> dict[str, Kind]:
     return found
 
 
-def _module(name: str) -> Any:
+def require_module(name: str) -> Any:
+    """Import a peer. Missing says how to install it."""
     try:
         return importlib.import_module(name)
     except ImportError:

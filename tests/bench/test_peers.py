@@ -1,0 +1,41 @@
+"""The benchmarks with peers from conda-forge run, and give a ratio for each peer that is installed."""
+
+import math
+
+import pytest
+
+from bench import shared
+from bench.harness.load import Missing, require_conda
+from bench.harness.measured import Measured
+from bench.harness.stage import OURS, Stage
+
+
+def is_installed(program):
+    try:
+        require_conda(program)
+    except Missing:
+        return False
+    return True
+
+
+def test_a_missing_program_comes_with_the_command_that_installs_it():
+    with pytest.raises(Missing, match=r"micromamba create .* conda-forge no-such-peer$"):
+        require_conda("no-such-peer")
+
+
+def test_each_measured_ratio_has_a_line_with_its_median():
+    rounds = [{OURS: {"a": a, "c": 10 * a}} for a in (1, 2, 9)]
+    result = Measured.of_ratios("q", {"a": "first", "b": "no peer", "c": "third"}, rounds, "peer")
+    assert result.ratio == 2
+    lines = [line.split() for line in result.ratio_line().splitlines()]
+    assert lines == [["q", "2.00x", "first"], ["q", "20.00x", "third"]]
+
+
+@pytest.mark.slow
+def test_shared(tmp_path_factory):
+    root = tmp_path_factory.mktemp("b")  # short, for Valkey's socket
+    result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
+    assert len(result.ratio_line().splitlines()) == (12 if is_installed("valkey-server") else 8)
+    figures = result.to_json()
+    assert figures["theirs"]["update_4_diskcache_per_s"] > 0
+    assert all(0 < value < math.inf for value in figures["ours"].values())
