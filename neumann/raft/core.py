@@ -205,6 +205,21 @@ class Raft:
         else:
             self._on_timeout_now(sender, message)
 
+    def leader_lost(self) -> None:
+        """The process of the leader that this node follows seems to be gone. A wrong report is safe: the
+        pre-vote fails while a majority hears the leader."""
+        state = self._state
+        if state.role is not Role.FOLLOWER or not state.leader or state.diverged:
+            return
+        survivors = sorted(set(state.memberships.voters) - {state.leader})
+        self._follow(state.term, "", "")
+        if not self._election.may_campaign():
+            return
+        if rank := survivors.index(state.node_id):
+            self._election.shorten_timer(rank)
+        else:
+            self._campaign(pre=True)
+
     def propose(self, frame: Frame) -> None:
         """Append a frame that continues the log. Only for a leader that is not handing over."""
         assert self._leadership is not None, "only a leader proposes"

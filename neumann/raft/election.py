@@ -3,6 +3,8 @@
 * A pre-vote changes nothing on either side. Only the winner of a pre-vote enters a new term.
 * A voter that heard from a leader within the shortest election timeout replies to no request, except in a
   leadership transfer. So a node that was cut off disturbs no other node when it comes back.
+* If the embedder finds that the leader's process is gone, the voters do not wait for that timeout. They
+  pre-vote one tick apart, in the order of their ids.
 * A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
   back, it is another candidate with the same name. A candidate need not be in the voter's configuration
   (thesis 4.2.2), but it counts only the votes of the voters in its own.
@@ -37,6 +39,12 @@ class Election:
     def heard_leader(self) -> None:
         """The leader is alive: start the same timeout again."""
         self._elapsed_ticks = 0
+        if self._timeout_ticks < self._state.config.election_ticks:
+            self.restart_timer()
+
+    def shorten_timer(self, ticks: int) -> None:
+        """Campaign after this many ticks, unless a leader or a candidate comes first."""
+        self._elapsed_ticks, self._timeout_ticks = 0, ticks
 
     def restart_timer(self) -> None:
         """Start a new timeout, after this node voted or changed its role."""
@@ -97,6 +105,8 @@ class Election:
         if request.pre:
             term = request.term if granted else state.term
             state.reply(node_id, VoteReply(term, granted, True, storage_id))
+            if state.role is Role.PRECANDIDATE and not self._far_enough(request):
+                self.shorten_timer(1)  # the sender may have ignored this node's request during its lease
             return
         if granted:
             state.set_vote(state.term, candidate)

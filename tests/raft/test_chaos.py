@@ -71,6 +71,8 @@ def _disturb(world: World) -> None:
             world.checker.corrupt = True
             world.corruption(name, tail_known=world.random.random() < 0.5)
         world.start(name)
+    elif choice < 0.1:
+        world.change(name, lambda core: core.leader_lost())
     elif choice < 0.4:
         world.crash(name, keep=world.random.choice((0.0, 0.7)))
     elif choice < 0.6:
