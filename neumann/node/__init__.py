@@ -10,7 +10,8 @@ rejoin.py      how a member sets its state aside and joins as new
 quorum_loss.py recovery instructions after a loss of quorum
 split_brain.py split-brain detection; fencing.py has the fencing rule
 forwarding.py  forwards requests to the leader
-direct.py      fast paths for a single embedded node
+failover.py    starts an election when the leader's process is gone
+direct.py      fast paths for a caller in the only member's process
 admin.py       the admin operations, each declared once
 inputs.py      the types of their inputs
 operations.py  what the leader does for them

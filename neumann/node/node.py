@@ -6,7 +6,7 @@ What only the leader can do runs there (node/forwarding.py). Errors are the clas
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from neumann.errors import (
     StorageFailed,
 )
 from neumann.format import command
-from neumann.node import counting, fencing, log_reads, operations, rejoin, status
+from neumann.node import counting, failover, fencing, log_reads, operations, rejoin, status
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
 from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
@@ -191,6 +191,11 @@ class Node:
             case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
                 return await self.admin.call(method, given)
         raise BadInput(f"{method!r} with {len(params)} params is not a method of this server")
+
+    def connection_closed(self, reply: Callable[[bytes], None]) -> None:
+        """An incoming connection has ended. `reply` is what its messages gave to `Peers.on_message`."""
+        if (replica := self.replica) is not None and replica.peers.follows_through(reply):
+            self.host.spawn(failover.check_leader(replica, reply))
 
     async def _call_for_transaction(self, method: str, params: Sequence[Any]) -> Any:
         match params:

@@ -171,6 +171,10 @@ class Peers:
         start_number = status.start_number if status is not None else 0
         self._context.step(node_id, envelope.message, make(Incarnation, (storage_id, start_number)))
 
+    def follows_through(self, reply: Callable[[bytes], None]) -> bool:
+        """Whether the last message of this node's leader came on the connection that `reply` writes to."""
+        return not self._context.has_ended and self._reply_to.get(self._raft.leader) == reply
+
     def _is_successor(self, member: Member, envelope: Envelope) -> bool:
         """Whether this leader accepts another storage than the named one at a member's address."""
         if self._raft.role != "leader" or not isinstance(envelope.message, AppendReply):

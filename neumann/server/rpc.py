@@ -217,6 +217,8 @@ class _Connection(asyncio.Protocol):
         self._server.connections.pop(self, None)
         for task in self._tasks:
             task.cancel()
+        if not self._server.is_closed:
+            self._node.connection_closed(self._reply)
 
     def pause_writing(self) -> None:
         """Close the connection of a client that sends requests and does not read the responses."""

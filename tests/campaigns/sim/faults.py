@@ -31,6 +31,7 @@ _OPERATIONS_AHEAD_MAX = 40
 _REST_FACTORS = {1: 0.4, 2: 0.6, 3: 0.8}
 """The more kinds run at once, the slower each of them is: a cluster that never has a leader proves little."""
 _RARE_SHARE = 0.2
+_RESET_SHARE, _KILL_SHARE = 0.4, 0.15
 _FILES_TO_FAIL = ("", "/raft/wal", "/raft/vote", "/raft/sync", "/store", "/snapshots")
 
 
@@ -113,6 +114,18 @@ async def weather(world: World, random: Random) -> None:
             world.network.weather = Weather()
             await world.rest(random.uniform(0.1, 0.5))
     world.network.weather = Weather()
+
+
+async def reset(world: World, random: Random) -> None:
+    """The connections of a live process are closed, most often the leader's. Sometimes it is killed."""
+    while not world.is_calm:
+        await world.rest(random.uniform(0.02, 0.6))
+        victim = _victim(world, random, leader_share=0.7)
+        if victim.is_up and random.random() < _KILL_SHARE:
+            world.crash(victim, loses_power=False)
+        else:
+            world.fault("reset", victim.name)
+            world.network.reset(victim.address)
 
 
 async def slow_disk(world: World, random: Random) -> None:
@@ -242,6 +255,7 @@ KINDS: dict[str, Fault] = {
     "clock": clock,
     "wipe": wipe,
     "rot": rot,
+    "reset": reset,
 }
 """The kinds by name, as `scripts/campaign sim --kinds` takes them."""
 RARE = ("wipe",)
@@ -250,10 +264,12 @@ RARE = ("wipe",)
 
 def draw(random: Random) -> tuple[str, ...]:
     """The kinds of one seed: mostly a few, sometimes one alone or all together."""
-    often = [kind for kind in KINDS if kind not in RARE]
+    often = [kind for kind in KINDS if kind not in (*RARE, "reset")]
     count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
     chosen = set(random.sample(often, count))
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
+    if random.random() < _RESET_SHARE:
+        chosen.add("reset")
     return tuple(kind for kind in KINDS if kind in chosen)
 
 

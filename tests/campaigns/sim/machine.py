@@ -200,7 +200,7 @@ class Machine:
         node = await process.call(Node.start(self.config, env, bootstrap=True))
         assert self._net is not None
         self.node = node
-        self._network.listen(self.address, process, self._serve, self._net)
+        self._network.listen(self.address, process, self._serve, self._net, node.connection_closed)
         return node
 
     async def stop(self) -> None:
@@ -209,14 +209,17 @@ class Machine:
         await process.call(node.stop())
         self._network.hang_up(self.address)
         process.observer = None
-        process.kill()
-        self.disk = self.disk.kill()
+        self.exit()
 
     def crash(self, loses_power: bool) -> None:
-        """Kill what runs. Without power, the disk also loses what was not synced."""
+        """Kill what runs. Without power, the disk also loses what was not synced, and no kernel closes
+        the connections."""
         assert self.process is not None
-        self.process.kill()
-        self.disk = self.disk.crash(self._random) if loses_power else self.disk.kill()
+        if loses_power:
+            self.process.kill()
+            self.disk = self.disk.crash(self._random)
+        else:
+            self.exit()
 
     @property
     def is_excused(self) -> bool:
@@ -228,6 +231,8 @@ class Machine:
         assert self.process is not None
         self.process.kill()
         self.disk = self.disk.kill()
+        if self._net is not None:
+            self._network.close_connections(self._net)
 
     def replace_disk(self) -> None:
         """Everything on it is lost for good; nothing runs."""

@@ -8,6 +8,9 @@ because late requests happen as well as lost ones.
 A call is a request and an answer on one connection, and is never duplicated. If nobody listens, it is refused
 at once (Unavailable). If no answer comes in time, or the connection breaks, its outcome is unknown. Answers
 to messages and calls reach only the process that asked, on the connection that it opened.
+
+Peer messages to one address share a connection. The listener learns that it was closed if the sender's
+process ended or the connection was reset, but not after a loss of power.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -58,7 +62,22 @@ class _Listener:
     process: Process
     serve: Serve
     door: SimNet
+    closed: Callable[[Callable[[bytes], None]], None] | None
     breaking: dict[int, Callable[[], None]] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class _Connection:
+    """Carries the peer messages of one process to one address. `listener` is the last that got one."""
+
+    network: Network
+    door: SimNet
+    address: str
+    listener: _Listener | None = None
+    is_closed: bool = False
+
+    def reply(self, answer: bytes) -> None:
+        self.network.reply(self, answer)
 
 
 def host_of(address: str) -> str:
@@ -87,15 +106,40 @@ class Network:
         """The network as a process on that host sees it. None is the world itself, with its clients."""
         return SimNet(self, process, host)
 
-    def listen(self, address: str, process: Process, serve: Serve, door: SimNet) -> None:
-        """Answer at that address until the process dies."""
-        listener = _Listener(address, process, serve, door)
+    def listen(
+        self,
+        address: str,
+        process: Process,
+        serve: Serve,
+        door: SimNet,
+        closed: Callable[[Callable[[bytes], None]], None] | None = None,
+    ) -> None:
+        """Answer at that address until the process dies. `closed` gets the `reply` of a closed connection."""
+        listener = _Listener(address, process, serve, door, closed)
         self._listeners[address] = listener
         process.at_death(lambda: self._hang_up(listener))
 
     def hang_up(self, address: str) -> None:
         """Stop listening there, as an orderly stop does. Connections break."""
         self._hang_up(self._listeners[address])
+
+    def close_connections(self, door: SimNet) -> None:
+        """Close the connections of this process's peer messages, after what is in flight on them."""
+        connections, door.connections = door.connections, {}
+        for connection in connections.values():
+            self.carry(door.host, host_of(connection.address), partial(self._closed, connection), once=True)
+
+    def reset(self, address: str) -> None:
+        """Break the connections of the live process there, as a proxy or a firewall may."""
+        if (listener := self.listener(address)) is not None:
+            self.close_connections(listener.door)
+            self._break_calls(listener)
+
+    def _closed(self, connection: _Connection) -> None:
+        connection.is_closed, listener = True, connection.listener
+        if listener is not None and listener is self.listener(connection.address) and listener.closed:
+            self._note("closed", connection.door.host, connection.address, b"")
+            self.loop.call_soon(listener.closed, connection.reply, context=listener.process.context())
 
     def cut(self, source: str, target: str) -> None:
         """Let nothing pass from `source` to `target`. The other direction stays as it is."""
@@ -184,22 +228,26 @@ class Network:
 
     def send(self, door: SimNet, address: str, payload: bytes) -> None:
         """Send a peer message, with a way back for the answer."""
-        source, target = door.host, host_of(address)
+        if (connection := door.connections.get(address)) is None:
+            connection = door.connections[address] = _Connection(self, door, address)
+        self.carry(door.host, host_of(address), partial(self._deliver, connection, payload))
 
-        def reply(answer: bytes) -> None:
-            for sniffer in self.sniffers:
-                sniffer(target, source, answer)
-            self.carry(target, source, lambda: self._deliver_reply(door, address, answer))
+    def reply(self, connection: _Connection, answer: bytes) -> None:
+        """Send the answer to a peer message."""
+        door, address = connection.door, connection.address
+        for sniffer in self.sniffers:
+            sniffer(host_of(address), door.host, answer)
+        if not connection.is_closed:
+            self.carry(host_of(address), door.host, lambda: self._deliver_reply(door, address, answer))
 
-        self.carry(source, target, lambda: self._deliver(source, address, payload, reply))
-
-    def _deliver(self, source: str, address: str, payload: bytes, reply: Callable[[bytes], None]) -> None:
-        listener = self.listener(address)
-        if listener is None or listener.door.handler is None:
+    def _deliver(self, connection: _Connection, payload: bytes) -> None:
+        listener = self.listener(connection.address)
+        if listener is None or listener.door.handler is None or connection.is_closed:
             return
-        self._note("message", source, address, payload)
+        connection.listener = listener
+        self._note("message", connection.door.host, connection.address, payload)
         context = listener.process.context()
-        self.loop.call_soon(listener.door.handler.on_message, payload, reply, context=context)
+        self.loop.call_soon(listener.door.handler.on_message, payload, connection.reply, context=context)
 
     def _deliver_reply(self, door: SimNet, address: str, payload: bytes) -> None:
         if door.handler is None or door.process is None or not door.process.is_alive:
@@ -265,6 +313,9 @@ class Network:
     def _hang_up(self, listener: _Listener) -> None:
         if self._listeners.get(listener.address) is listener:
             del self._listeners[listener.address]
+        self._break_calls(listener)
+
+    def _break_calls(self, listener: _Listener) -> None:
         breaking, listener.breaking = listener.breaking, {}
         for break_it in breaking.values():
             break_it()
@@ -279,6 +330,7 @@ class SimNet:
         self.handler: PeerHandler | None = None
         self.asked_for: set[str] = set()
         """Every text in the calls of this process, such as names of files."""
+        self.connections: dict[str, _Connection] = {}
         self._network = network
         self._connected: dict[str, _Listener] = {}
 

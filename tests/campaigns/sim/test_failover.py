@@ -1,0 +1,72 @@
+"""A crash of the leader's process saves the election timeout. Closed connections alone depose no leader."""
+
+import asyncio
+
+import pytest
+
+from neumann.format.command import encode_put, pack_value
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+
+LIMIT_S = 20.0
+
+
+def run(world, script):
+    with world:
+        world.loop.run(script())
+
+
+@pytest.mark.parametrize(("node_count", "loses_power"), [(3, False), (5, False), (3, True)])
+def test_only_a_killed_process_is_replaced_before_the_election_timeout(node_count, loses_power):
+    world = World("failover", node_count)
+
+    async def script():
+        await form(world)
+        for number in range(8):
+            leading = world.leading()
+            process, node = leading.running
+            await process.call(node.write(encode_put("t", "k", pack_value(number))))  # some lack it still
+            raft, began_s = leading.config.raft, world.loop.time()
+            world.crash(leading, loses_power)
+            await world.until(lambda: world.leader() is not None, LIMIT_S, "another node leads")
+            took_ms = 1000 * (world.loop.time() - began_s)
+            if loses_power:
+                assert took_ms > raft.election_timeout_ms - 2 * raft.heartbeat_ms
+            else:
+                assert took_ms < raft.election_timeout_ms / 2
+            await world.start(leading)
+            await world.until(world.is_converged, LIMIT_S, "the old leader follows")
+
+    run(world, script)
+
+
+def test_connections_that_break_never_depose_a_live_leader():
+    world = World("resets")
+
+    async def script():
+        leading = await form(world)
+        random, term = world.random("resets"), world.leader().raft.term
+        changes = [world.replica(machine).metrics.leader_changes for machine in world.machines]
+        for _ in range(200):
+            world.network.reset(leading.address)
+            await asyncio.sleep(random.uniform(0.005, 0.1))
+        assert world.leading() is leading and world.leader().raft.term == term
+        assert changes == [world.replica(machine).metrics.leader_changes for machine in world.machines]
+
+    run(world, script)
+
+
+def test_a_follower_that_cannot_call_its_leader_does_not_depose_it():
+    world = World("one follower")
+
+    async def script():
+        leading = await form(world)
+        term = world.leader().raft.term
+        follower = next(machine for machine in world.machines if machine is not leading)
+        world.network.cut(follower.name, leading.name)
+        for _ in range(10):
+            world.network.reset(leading.address)
+            await asyncio.sleep(0.4)
+        assert world.leading() is leading and world.leader().raft.term == term
+
+    run(world, script)

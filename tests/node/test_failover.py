@@ -1,0 +1,36 @@
+"""Over real sockets: a leader that is gone is replaced without an election timeout, and a live one stays."""
+
+import asyncio
+from dataclasses import replace
+
+from neumann.config import RaftConfig
+from neumann.errors import StorageFailed
+from tests.support.nodes import configs_of, is_formed, leads, put, start, until
+
+
+async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(tmp_path):
+    running = [await start(config) for config in configs_of(tmp_path, 3)]
+    try:
+        await until(lambda: is_formed(running), "one leads")
+        old = next(one for one in running if leads(one.node))
+        others = [one for one in running if one is not old]
+        for one in running:  # no timeout ends while this test runs
+            state = one.node.replica.raft._state
+            state.config = replace(state.config, election_ticks=10**6)
+            one.node.replica.raft._election.restart_timer()
+            one.node.replica.config = replace(one.node.config, raft=RaftConfig(election_timeout_ms=1000))
+        term = old.node.replica.raft.term
+        for _ in range(5):
+            for one in running:
+                for connection in list(one.server.connections):
+                    connection.abort()
+            index, _ = await old.node.write(put("a"))
+            await until(lambda at=index: all(one.node.applied_index >= at for one in others), "all have it")
+        assert {one.node.replica.raft.term for one in running} == {term}
+
+        old.node.fail(StorageFailed("it ends without handing over"))
+        running.remove(old)
+        await old.stop()
+        await until(lambda: any(leads(one.node) for one in others), "another node leads")
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
