@@ -72,14 +72,14 @@ class Sqlite:
     FILE = "orders.db"
     _PUT = "INSERT INTO orders VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, layout: str = "WITHOUT ROWID") -> None:
         self._db = sqlite3.connect(directory / self.FILE, isolation_level=None, timeout=TIMEOUT_S)
         self._db.executescript(f"""
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = FULL;
             PRAGMA cache_size = -{_CACHE_BYTES // 1024};
             PRAGMA mmap_size = {_CACHE_BYTES};
-            CREATE TABLE IF NOT EXISTS orders (key TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID;
+            CREATE TABLE IF NOT EXISTS orders (key TEXT PRIMARY KEY, value TEXT) {layout};
         """)
 
     def put_all(self, rows: Mapping[str, Order]) -> None:

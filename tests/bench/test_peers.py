@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from bench import shared
+from bench import litestream, shared
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
@@ -39,3 +39,16 @@ def test_shared(tmp_path_factory):
     figures = result.to_json()
     assert figures["theirs"]["update_4_diskcache_per_s"] > 0
     assert all(0 < value < math.inf for value in figures["ours"].values())
+
+
+@pytest.mark.slow
+def test_litestream(tmp_path):
+    """The benchmark itself compares every restored row."""
+    result = litestream.measure(Stage(tmp_path, rounds=1, quick=True))
+    ours = result.to_json()["ours"]
+    assert 0 < ours["updates_mb"] < ours["repository_mb"]
+    assert ours["restore_latest_s"] > 0 and ours["restore_time_s"] > 0
+    if is_installed("litestream"):
+        assert len(result.ratio_line().splitlines()) == 5
+    else:
+        assert result.ratio is None

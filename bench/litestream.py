@@ -1,0 +1,227 @@
+"""Continuous backup to a directory: lag, repository size and restore time, beside SQLite with Litestream."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import random
+import secrets
+import shutil
+import sqlite3
+import statistics
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import neumann.sync
+from bench.harness import orders, shared_stores
+from bench.harness.load import LoadFailed, Missing, require_conda
+from bench.harness.measured import Measured, Round, progress, tell
+from bench.harness.orders import Order
+from bench.harness.shared_stores import TABLE, TIMEOUT_S, Sqlite, Store
+from bench.harness.stage import OURS, THEIRS, Stage
+from tests.support.cluster import BIN, must
+from tests.support.process import Process
+
+_ROWS, _ROWS_QUICK = 200_000, 10_000
+_PROBES, _PROBES_QUICK = 7, 3
+_LOAD_ROWS, _UPDATE_ROWS = 1000, 100
+"""The rows of one transaction."""
+_SYNC_INTERVAL_S = 1.0
+"""Litestream's default."""
+_POLL_S = 0.02
+_PROBE_KEY, _TICK_KEY = "probe", "tick"
+_RATIOS = {
+    "lag_s": "less lag than Litestream",
+    "repository_mb": "smaller repository than Litestream",
+    "updates_mb": "fewer bytes for the updates than Litestream",
+    "restore_latest_s": "as fast as Litestream, restore to the latest state",
+    "restore_time_s": "as fast as Litestream, restore to a point in time",
+}
+
+Rows = Mapping[str, Order]
+
+
+class _Side(NamedTuple):
+    protected: Callable[[Path, Path], AbstractContextManager[Store]]
+    """(data directory, repository) -> an open store that is backed up continuously."""
+    changes: str
+    """The part of the repository that receives each change first."""
+    restore: Callable[[Path, Path, str | None], object]
+    """(repository, new directory, time or None for the latest state)"""
+    read: Callable[[Path], Rows]
+
+
+class _History(NamedTuple):
+    """The load and the two halves of the updates. The point in time lies between the halves."""
+
+    load: Rows
+    before: Rows
+    after: Rows
+
+
+def measure(stage: Stage) -> Measured:
+    """In each round, one side runs alone from an empty directory to its restores, and then the other."""
+    sides = {side: _SIDES[side] for side in stage.sides}
+    if THEIRS in sides:
+        try:
+            require_conda("litestream")
+        except Missing as error:
+            if OURS not in sides:
+                raise
+            progress(f"litestream: ours alone: {error}")
+            del sides[THEIRS]
+    history = _history(_ROWS_QUICK if stage.quick else _ROWS)
+    rounds: list[Round] = []
+    for number in range(1, stage.rounds + 1):
+        figures = {which: _run(stage, side, history) for which, side in sides.items()}
+        tell("litestream", number, stage.rounds, figures)
+        if len(figures) == 2:
+            figures[OURS] |= {
+                f"{name}_ratio": figures[THEIRS][name] / figures[OURS][name] for name in _RATIOS
+            }
+        rounds.append(figures)
+    meanings = {f"{name}_ratio": meaning for name, meaning in _RATIOS.items()}
+    return Measured.of_ratios("litestream", meanings, rounds, "litestream")
+
+
+def _history(rows: int) -> _History:
+    updated = random.Random(1).sample(range(rows), rows // 10)
+    before, after = (
+        {orders.key(n): orders.order(n, 1) for n in half} for half in (updated[::2], updated[1::2])
+    )
+    return _History({orders.key(n): orders.order(n) for n in range(rows)}, before, after)
+
+
+def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
+    root = stage.root / "litestream"
+    data, repo = root / "data", root / "repo"
+    shutil.rmtree(root, ignore_errors=True)  # of the previous run
+    data.mkdir(parents=True)
+    repo.mkdir()
+    with side.protected(data, repo) as store:
+
+        def write(rows: Rows, batch_rows: int) -> None:
+            items = iter(rows.items())
+            while batch := dict(itertools.islice(items, batch_rows)):
+                store.put_all(batch)
+            _lag_s(store, repo / side.changes)
+
+        write(history.load, _LOAD_ROWS)
+        loaded_mb = _megabytes(repo / side.changes)
+        write(history.before, _UPDATE_ROWS)
+        point_in_time = datetime.now(UTC).isoformat()
+        write(history.after, _UPDATE_ROWS)
+        figures = {
+            "repository_mb": _megabytes(repo),
+            "updates_mb": _megabytes(repo / side.changes) - loaded_mb,
+        }
+        lags = list(_lags_s(store, repo / side.changes, _PROBES_QUICK if stage.quick else _PROBES))
+    figures |= {"lag_s": statistics.median(lags), "lag_max_s": max(lags)}
+    for name, until, expected in (
+        ("restore_latest_s", None, {**history.load, **history.before, **history.after}),
+        ("restore_time_s", point_in_time, {**history.load, **history.before}),
+    ):
+        begin = time.perf_counter()
+        side.restore(repo, root / name, until)
+        figures[name] = time.perf_counter() - begin
+        restored = {
+            key: row for key, row in side.read(root / name).items() if key not in (_PROBE_KEY, _TICK_KEY)
+        }
+        if restored != expected:
+            raise LoadFailed(f"{name}: the restored rows differ from the written ones")
+    return figures
+
+
+def _lags_s(store: Store, changes: Path, probes: int) -> Iterator[float]:
+    """A probe ends just after an upload. If the next began at once, it would always wait a whole interval.
+    So the pauses between them are spread evenly over that interval."""
+    for number in range(probes):
+        resume = time.monotonic() + (number + 0.5) / probes * _SYNC_INTERVAL_S
+        while time.monotonic() < resume:
+            _tick(store)
+        yield _lag_s(store, changes)
+
+
+def _lag_s(store: Store, changes: Path) -> float:
+    """From the commit of a new value until a file of the repository has it, while small writes continue."""
+    # Both sides compress with LZ4, which leaves random text as it is, except perhaps at its ends.
+    token = secrets.token_urlsafe(24)
+    searched = _sizes(changes)
+    store.put(_PROBE_KEY, {"token": token})
+    begin = time.perf_counter()
+    while (lag_s := time.perf_counter() - begin) < TIMEOUT_S:
+        for path, size in _sizes(changes).items():
+            if searched.get(path) != size:
+                with suppress(FileNotFoundError), path.open("rb") as file:  # renamed meanwhile
+                    file.seek(max(0, searched.get(path, 0) - len(token)))
+                    if token[6:-6].encode() in file.read():
+                        return lag_s
+                searched[path] = size
+        _tick(store)
+    raise LoadFailed(f"a write did not reach {changes} within {TIMEOUT_S} s")
+
+
+def _tick(store: Store) -> None:
+    store.put(_TICK_KEY, {"time": time.time()})
+    time.sleep(_POLL_S)
+
+
+def _sizes(directory: Path) -> dict[Path, int]:
+    """Of the files that a restore would use: temporary ones are left out."""
+    sizes = {}
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # renamed meanwhile
+            if path.is_file() and path.suffix != ".tmp":
+                sizes[path] = path.stat().st_size
+    return sizes
+
+
+def _megabytes(directory: Path) -> float:
+    return sum(_sizes(directory).values()) / 1e6
+
+
+def _restore_ours(repo: Path, target: Path, until: str | None) -> None:
+    options = ["--until", until or "latest", "--node-id", "embedded"]
+    must([BIN / "neumann-admin", "restore", "--repo", repo, "--to", target, *options])
+
+
+def _read_ours(directory: Path) -> Rows:
+    with neumann.sync.open(directory, timeout_s=TIMEOUT_S) as db:
+        return {row.key: row.value for row in db.scan(TABLE)}
+
+
+@contextmanager
+def _with_litestream(data: Path, repo: Path) -> Iterator[Store]:
+    # A table with rowids appends new rows, so the load changes fewer pages.
+    with closing(Sqlite(data, layout="")) as store:
+        command: Sequence[str | Path] = [require_conda("litestream"), "replicate", data / Sqlite.FILE]
+        process = Process("litestream", [*command, repo.as_uri()], data / "log")
+        try:
+            process.wait_until(lambda: bool(_sizes(repo)), TIMEOUT_S, "replicating")
+            yield store
+        finally:
+            process.stop()
+
+
+def _restore_theirs(repo: Path, target: Path, until: str | None) -> None:
+    target.mkdir()
+    point = ["-timestamp", until] if until else []
+    must([require_conda("litestream"), "restore", "-o", target / Sqlite.FILE, *point, repo.as_uri()])
+
+
+def _read_theirs(directory: Path) -> Rows:
+    with closing(sqlite3.connect(directory / Sqlite.FILE)) as db:
+        return {key: json.loads(value) for key, value in db.execute("SELECT key, value FROM orders")}
+
+
+_SIDES = {
+    OURS: _Side(
+        lambda data, repo: closing(shared_stores.Neumann(data, protect=repo)), ".", _restore_ours, _read_ours
+    ),
+    # Its higher levels hold compacted copies, made by the clock. They could charge the load to the updates.
+    THEIRS: _Side(_with_litestream, "ltx/0", _restore_theirs, _read_theirs),
+}
