@@ -67,6 +67,8 @@ def fields_of(packed: bytes | None) -> dict[str, Any]:
 def cell(value: Any) -> SqlValue:
     """A field's value for SQLite."""
     match value:
+        case str() | None | float() | bytes():
+            return value
         case bool():
             return int(value)
         case int():
@@ -76,8 +78,6 @@ def cell(value: Any) -> SqlValue:
                 f"a row has the integer {value}, which is beyond the 64 bits of SQL",
                 remedy="leave that row or field out of the query; get and scan show it",
             )
-        case None | str() | float() | bytes():
-            return value
     return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
 
 

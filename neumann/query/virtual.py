@@ -1,8 +1,9 @@
 """One table for SQLite: a virtual table without rowids, with the key as its primary key.
 
 A comparison of the key by = < <= > >= IN becomes a lookup or a range, and ORDER BY key needs no sort. Any
-other equality uses a JoinIndex if it is repeated. A value is decoded when SQLite reads one of its cells. The
-capitalized methods are those of SQLite's virtual table interface, in the order in which apsw calls them.
+other equality uses a JoinIndex if it is repeated, and a Prefilter in a scan. A value is decoded when SQLite
+reads one of its cells. The capitalized methods are those of SQLite's virtual table interface, in the order in
+which apsw calls them.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
 from neumann.query.columns import FIXED, Interrupt, SqlValue, cell, fields_of, fold, fold_of, hidden_fields
 from neumann.query.join_index import JoinIndex
-from neumann.query.spelling import SameName, columns_of, names_in
+from neumann.query.prefilter import Prefilter
+from neumann.query.spelling import SameName, columns_of, names_in, words_of
 from neumann.store.view import View
 
 if TYPE_CHECKING:
@@ -77,7 +79,7 @@ class VirtualTable:
         self.plans: list[tuple[_Constraint, ...]] = []
         self.watched: set[str] = set()
         self.hidden: set[str] = set()
-        self._check = check
+        self.check = check
         self._operators = operators
         self._scratch = scratch
         self._indexes: dict[tuple[_Constraint, ...], JoinIndex] = {}
@@ -91,6 +93,10 @@ class VirtualTable:
             spelled.setdefault(fold(word), []).append(word)
         self.spellings = [spelled.get(one, []) if count[one] == 1 else [] for one in self.folds]
         """How the statement spells each field that SQL can't take for another one."""
+        self.may_skip = all(len(words) < 2 for words in self.spellings)
+        """Whether a Prefilter may skip rows. Otherwise any row may raise SameName, which changes columns."""
+        self._takes_lists = sum(word == "select" for word, _ in words_of(sql)) == 1
+        """Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one."""
 
     @property
     def declaration(self) -> str:
@@ -108,6 +114,7 @@ class VirtualTable:
         it is on the key: if it seemed to, SQLite would scan the table once for each side of an OR.
         """
         offered: dict[int, _Constraint] = {}
+        lists: dict[int, _Constraint] = {}
         for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
             if operator := self._operators.get(info.get_aConstraint_op(number)):
                 operator = "in" if info.get_aConstraintUsage_in(number) else operator
@@ -115,13 +122,11 @@ class VirtualTable:
                 one = _Constraint(info.get_aConstraint_iColumn(number), operator, collation)
                 if one.is_on_key or one.is_equality:
                     offered[number] = one
+                elif operator == "in" and one.column >= _FIRST_FIELD and info.get_aConstraint_usable(number):
+                    lists[number] = one
         taken = {number: one for number, one in offered.items() if info.get_aConstraint_usable(number)}
         constants = self._constants.setdefault(tuple(offered.values()), set(taken))
         constants.intersection_update(taken)
-        for position, (number, one) in enumerate(taken.items(), 1):
-            info.set_aConstraintUsage_argvIndex(number, position)
-            if one.operator == "in":
-                info.set_aConstraintUsage_in(number, True)
         joins = sum(one.is_equality and number not in constants for number, one in taken.items())
         on_key = [one.operator for one in taken.values() if one.is_on_key]
         if {"eq", "is", "in"} & {*on_key}:
@@ -131,6 +136,12 @@ class VirtualTable:
         else:
             rows, read = (_ROWS_GUESSED >> 2 * min(len(some), 2) for some in (taken, on_key))
         info.idxStr, info.estimatedRows, info.estimatedCost = str(len(self.plans)), rows, 10.0 * read
+        if self._takes_lists and not {"eq", "is", "in"} & {one.operator for one in taken.values()}:
+            taken |= lists  # only for a scan: beside an equality, this may be a lookup for each row of a join
+        for position, (number, one) in enumerate(taken.items(), 1):
+            info.set_aConstraintUsage_argvIndex(number, position)
+            if one.operator == "in":
+                info.set_aConstraintUsage_in(number, True)
         self.plans.append(tuple(taken.values()))
         if info.nOrderBy and info.get_aOrderBy_iColumn(0) == _KEY:
             info.orderByConsumed = True  # keys are unique, so further columns in ORDER BY change nothing
@@ -143,7 +154,7 @@ class VirtualTable:
             columns = [one.column for one in constraints]
 
             def cells(rows: Columns) -> Iterator[list[SqlValue]]:
-                self._check()
+                self.check()
                 return Cursor(self).cells(rows, columns)
 
             runs = self.view.runs(row_key(self.name, ""), table_end(self.name), blocks_per_read=1)
@@ -177,6 +188,7 @@ class Cursor:
         self._reverse = False
         self._positions: Iterator[int] = iter(())
         self._position = -1
+        self._prefilters: list[Prefilter] = []
         self._fields: dict[str, Any] | None = None
         self._by_fold: dict[str, Any] | None = None
 
@@ -184,19 +196,22 @@ class Cursor:
         """Begin to read the rows that match the constraints of BestIndexObject. The argument of "in" is a
         set."""
         name, view = self._table.name, self._table.view
-        self._reverse, self._runs, self._positions = bool(reverse), iter(()), iter(())
+        self._reverse, self._runs, self._positions, self._prefilters = bool(reverse), iter(()), iter(()), []
         low, high = row_key(name, ""), table_end(name)
         points: set[str] | None = None
         equal: dict[_Constraint, Any] = {}
+        searched: list[tuple[set[SqlValue], str]] = []
         for constraint, argument in zip(self._table.plans[int(plan)], arguments, strict=True):
             operator = constraint.operator
             if argument is None and operator == "eq":
                 points = set()
             elif constraint.is_equality and (constraint.column != _KEY or argument not in _INFINITIES):
                 equal[constraint] = argument
+            values = argument if isinstance(argument, set) else {argument}
+            if constraint.column >= _FIRST_FIELD and self._table.may_skip:
+                searched.append((values, constraint.collation))
             if not constraint.is_on_key:
                 continue
-            values = argument if isinstance(argument, set) else {argument}
             texts = {value for value in values if isinstance(value, str)}
             if len(texts) < len(values - {None}):
                 continue  # only SQLite knows how text compares with another type
@@ -221,7 +236,8 @@ class Cursor:
             if index and index.grow():
                 self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
             else:
-                blocks_per_read = 1 if len(arguments) > len(equal) else 4
+                self._prefilters = [one for search in searched if (one := Prefilter.of(*search))]
+                blocks_per_read = 4 if (low, high) == (row_key(name, ""), table_end(name)) else 1
                 runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
                 self._runs = index.counted(runs) if index else runs
         self.Next()
@@ -229,10 +245,13 @@ class Cursor:
     def Next(self) -> None:
         self._fields = self._by_fold = None
         self._position = next(self._positions, -1)
-        if self._position < 0:
-            self._rows = next(self._runs, NO_ROWS)
-            self._table.watch(self._rows.values)
-            positions = range(len(self._rows.keys))
+        while self._position < 0 and (rows := next(self._runs, None)) is not None:
+            self._rows = rows
+            self._table.watch(rows.values)
+            positions: Sequence[int] = range(len(rows.keys))
+            for prefilter in self._prefilters:
+                self._table.check()  # SQLite does not see skipped rows, so its progress handler does not run
+                positions = prefilter.keep(rows.values, positions)
             self._positions = reversed(positions) if self._reverse else iter(positions)
             self._position = next(self._positions, -1)
 

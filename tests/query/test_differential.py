@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import math
 import random
 from collections import Counter
 from pathlib import Path
 
 import apsw
+import msgpack
 import pytest
 
 from neumann.format.times import time_text
+from neumann.format.values import plain
 from neumann.store.view import View
 from tests.support.query_state import SECOND_NS, State, rows_of, run_query
 
@@ -257,3 +260,107 @@ def test_a_collation_that_reaches_in_through_an_alias(tmp_path, values):
     assert rows_of(view, "SELECT key FROM cities WHERE lower(key) = 'a'") == [("A",), ("a",)]
     sql = f"SELECT key, 'A' COLLATE NOCASE AS n FROM cities WHERE key IN ({values}) ORDER BY key"
     assert rows_of(view, sql) == list(peer.execute(sql))
+
+
+TEXTS = ["paid", "PAID", "Paid ", "paid  ", "unpaid", "pai", "", " ", "É", "é", "a", "value", "x" * 300]
+TEXTS += [
+    "a\0b",
+    "A\0c",
+    "5",
+    " 5 ",
+    "5.0",
+    "+5",
+    "5.",
+    ".5",
+    "5e0",
+    "5\0",
+    "-7",
+    "1",
+    "Inf",
+    "-Inf",
+    "1.0e+20",
+]
+TEXTS += ["2026-01-02", "e", "-", "true", "null"]
+NESTED = [
+    ["paid"],
+    [1, 2],
+    [],
+    {},
+    {"a": "paid"},
+    {1: "é"},
+    msgpack.Timestamp(5),
+    msgpack.ExtType(3, b"paid"),
+]
+OTHERS = [None, True, 5, 5.0, 0.5, -7, 1e20, math.inf, -math.inf, b"paid", b"", b"\xff"]
+
+
+def as_cell(value):
+    is_nested = any(value is one for one in NESTED)
+    return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":")) if is_nested else value
+
+
+def searched_tables(rng, directory):
+    """Every kind of value in each field and as a whole row, in neumann and in SQLite."""
+    state, peer = State(), apsw.Connection(":memory:")
+    peer.execute("CREATE TABLE t(key TEXT NOT NULL, a, b, value)")
+    values = [*TEXTS, *NESTED, *OTHERS]
+    rows = [{"a": a, rng.choice("bB"): rng.choice([a, rng.choice(values)])} for a in values * 2]
+    rows += [{"b": "paid"}, *(value for value in values if not isinstance(value, dict))]
+    for number, row in enumerate(rows):
+        key = f"{number * 37 % 1000:03}"
+        state.put("t", key, row)
+        fields = {name.lower(): row[name] for name in row} if isinstance(row, dict) else {"value": row}
+        cells = [as_cell(fields.get(name)) for name in ("a", "b", "value")]
+        peer.execute("INSERT INTO t VALUES (?, ?, ?, ?)", (key, *cells))
+    return state.view(directory, rng), peer
+
+
+def search(rng, params):
+    """A condition that compares a field with constants. Appends its parameters."""
+
+    def constant():
+        value = as_cell(rng.choice(rng.choice([TEXTS[:6], TEXTS, TEXTS, NESTED, OTHERS])))
+        if isinstance(value, str) and "\0" not in value and rng.random() < 0.5:
+            return f"'{value}'"
+        params.append(value)
+        forms = ["CAST({} AS TEXT)", "CAST({} AS NUMERIC)", "{} COLLATE NOCASE", "{} COLLATE RTRIM"]
+        return rng.choice(["{}"] * 6 + forms).format(f"?{len(params)}")
+
+    field = rng.choice(["x.a", "x.a", "x.b", "x.value"])
+    field += rng.choice(["", "", "", " COLLATE NOCASE", " COLLATE rtrim"])
+    forms = ["{f} = {}", "{f} = {}", "{} = {f}", "{f} IS {}", "{f} IS NOT {}", "{f} IN ({}, {})"]
+    forms += ["{f} IN ({}, {}, {})", "{f} NOT IN ({}, {})", "({f} = {} OR {f} = {})", "({f}, 1) = ({}, 1)"]
+    forms += ["{f} IN (SELECT {})", "{f} IN (VALUES ({}), ({}))", "({f}, 1) IN (VALUES ({}, 1), ({}, 1))"]
+    forms += ["{f} = (SELECT CAST(0 AS INTEGER) WHERE 0 UNION ALL SELECT {})"]
+    forms += ["{f} = (SELECT {} UNION ALL SELECT CAST(0 AS INTEGER) WHERE 0)"]  # text with numeric affinity
+    form = rng.choice(forms)
+    return form.format(*(constant() for _ in range(form.count("{}"))), f=field)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_filters_on_text(tmp_path, seed):
+    rng = random.Random(seed)
+    view, peer = searched_tables(rng, tmp_path)
+    nonempty = 0
+    for _ in range(200):
+        params = []
+        where = search(rng, params)
+        if rng.random() < 0.3:
+            where += f" {rng.choice(['AND', 'OR'])} {search(rng, params)}"
+        kind, on = (
+            rng.choice(["LEFT", "RIGHT", "CROSS", ""]),
+            rng.choice(["= y.a", "IS y.b", "IN (y.a, y.b)"]),
+        )
+        sql = rng.choice(
+            [
+                *[f"SELECT x.key FROM t x WHERE {where} ORDER BY 1"] * 4,
+                f"SELECT x.key, x.b FROM t x WHERE ({where}) AND key > '3' ORDER BY key DESC LIMIT 4",
+                f"SELECT y.key, x.key FROM t y {kind} JOIN t x ON {where} WHERE y.key < '02' ORDER BY 1, 2",
+                f"SELECT y.key, x.key FROM t y {kind} JOIN t x ON x.a {on} AND y.key < '05' WHERE {where}"
+                " ORDER BY 1, 2",
+            ]
+        )
+        expected = list(peer.execute(sql, params))
+        assert repr(rows_of(view, sql, params)) == repr(expected), (sql, params)
+        nonempty += bool(expected)
+    assert nonempty > 100
