@@ -1,6 +1,6 @@
 """The part of the tables that is kept in memory, bounded in bytes: decoded blocks, filters and single rows.
 
-`BlockCache` helps reads that are close together; it drops the least recently used entry first. It takes a
+`BlockCache` helps close gets and short scans; it drops the least recently used entry first. It takes a
 block only at the second lookup, so scattered reads displace nothing. `RowCache` helps rows that are read
 again and again, wherever they are: it pays only for the row, and not for the neighbours in its block. The
 event loop looks into both while I/O threads fill them; no mutex is held during a read.

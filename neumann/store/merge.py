@@ -26,7 +26,7 @@ def merge(
 ) -> Iterator[Columns]:
     """Yield runs of rows; each run ascends. In reverse the runs descend; so must those of the sources."""
     waiting = [_Source(source, reverse) for source in sources]
-    while waiting := [source for source in waiting if source.low < source.high]:
+    while waiting := [source for source in waiting if source.has_rows()]:
         if reverse:
             bound = max(source.rows.keys[0] for source in waiting)
         else:
@@ -40,18 +40,21 @@ def merge(
 
 
 class _Source:
-    """One source. Of its current run, the rows low to high-1 are left; none are left at the source's end."""
+    """One source. Of its current run, the rows low to high-1 are left."""
 
     __slots__ = ("_reverse", "_runs", "high", "low", "rows")
 
     def __init__(self, runs: Iterator[Columns], reverse: bool) -> None:
         self._runs = runs
         self._reverse = reverse
-        self._advance()
+        self.rows, self.low, self.high = NO_ROWS, 0, 0
 
-    def _advance(self) -> None:
-        self.rows = next(self._runs, NO_ROWS)
-        self.low, self.high = 0, len(self.rows.keys)
+    def has_rows(self) -> bool:
+        """Reads the next run only now, because a short scan often ends before it."""
+        if self.low == self.high:
+            self.rows = next(self._runs, NO_ROWS)
+            self.low, self.high = 0, len(self.rows.keys)
+        return self.low < self.high
 
     def take(self, bound: str) -> Columns:
         """Remove and return the rows up to the bound, the bound included. Each row is copied only once."""
@@ -60,8 +63,6 @@ class _Source:
             low = self.high = bisect_left(rows.keys, bound, low, high)
         else:
             high = self.low = bisect_right(rows.keys, bound, low, high)
-        if self.low == self.high:
-            self._advance()
         return rows if high - low == len(rows.keys) else rows.cut(low, high)
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from enum import Enum
 from itertools import pairwise, repeat
 from operator import ge
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from neumann.env.interfaces import Openable, ReadableFile
 from neumann.errors import Corrupt
@@ -44,6 +44,14 @@ class Cold(Enum):
 COLD: Final = Cold.COLD
 PeekResult = Version | None | Literal[Cold.COLD]
 """The row's version; None if it is surely not here; or COLD."""
+
+
+class Reading(NamedTuple):
+    """How a scan reads a table file: its first `cached_blocks` singly and through the cache, as a get does,
+    and the others `blocks_per_read` at a time, without displacing anything in the cache."""
+
+    blocks_per_read: int
+    cached_blocks: int = 0
 
 
 class Table:
@@ -108,20 +116,28 @@ class Table:
         return _find(rows, key)
 
     def chunks(
-        self, start: str = "", stop: str | None = None, reverse: bool = False, blocks_per_read: int = 1
+        self,
+        start: str = "",
+        stop: str | None = None,
+        reverse: bool = False,
+        blocks_per_read: int = 1,
+        cached_blocks: int = 0,
     ) -> Iterator[Columns]:
         """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
-        runs themselves descend. Blocks that this reads do not displace others in the cache."""
+        runs themselves descend. See Reading for the other arguments."""
         assert blocks_per_read > 0
         if start > self._index.last_key:
             return
         first = max(bisect_right(self._first_keys, start) - 1, 0)
         end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
-        for number in range(first, end, blocks_per_read):
-            low, high = number, min(number + blocks_per_read, end)
+        number = first
+        while number < end:
+            is_cached = number - first < cached_blocks
+            low = number
+            high = number = min(low + (1 if is_cached else blocks_per_read), end)
             if reverse:
                 low, high = first + end - high, first + end - low
-            rows = self._run(low, high)
+            rows = self._cached_run(low) if is_cached else self._run(low, high)
             first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
             end_row = len(rows.keys)
             if stop is not None and rows.keys[-1] >= stop:
@@ -211,6 +227,14 @@ class Table:
         except Corrupt as error:
             error.detail = {"path": self.path, "offset": offset}
             raise
+
+    def _cached_run(self, number: int) -> Columns:
+        block = self._digest, number
+        if (rows := self._cache.block(block)) is None:
+            content, rows = self._decode(self._stored(number, number + 1), number)
+            if self._cache.note_read(block, len(content)):
+                self._cache.put_rows(block, rows, len(content))
+        return rows
 
     def _run(self, low: int, high: int) -> Columns:
         """The rows of the blocks low to high-1, read together and not cached."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from neumann.format.checksum import DIGEST_BYTES
@@ -16,10 +17,12 @@ from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, KeyOrder
 from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
-from neumann.store.table_reader import Table
+from neumann.store.table_reader import Reading, Table
 
 _SHORT_SCAN_ROWS = 1000
 """Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
+_CACHED_BLOCKS = 4
+"""So many blocks at the start of a scan use the cache. Many scans with a high limit have a short range."""
 
 
 class Skipping(NamedTuple):
@@ -86,17 +89,18 @@ class View:
         value_bytes = 0
         blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
         page: list[tuple[str, Version]] = []
-        for run in self._runs(start, stop, reverse, blocks_per_read):
+        for run in self._runs(start, stop, reverse, Reading(blocks_per_read, _CACHED_BLOCKS)):
             versions = zip(run.values, run.revisions, run.times, strict=True)
-            rows = list(zip(run.keys, versions, strict=True))
-            page.extend(reversed(rows) if reverse else rows)
+            rows = zip(run.keys, versions, strict=True)
+            wanted = None if limit is None else limit - len(page)
+            page.extend(islice(reversed(list(rows)) if reverse else rows, wanted))
             if limit is not None and len(page) >= limit:
                 break
             if bytes_enough is not None:
                 value_bytes += sum(len(value) for value in run.values if value is not None)
                 if value_bytes > bytes_enough and len(page) > 1:
                     break
-        return page if limit is None else page[:limit]
+        return page
 
     def runs(
         self,
@@ -112,7 +116,7 @@ class View:
         Each run ascends; in reverse the runs themselves descend. By default it reads as many blocks at once
         as a merge.
         """
-        return self._runs(start, stop, reverse, blocks_per_read)
+        return self._runs(start, stop, reverse, Reading(blocks_per_read))
 
     def tables(self) -> list[str]:
         """Names of the tables that hold a live row, in order; costs one seek for each table."""
@@ -134,26 +138,26 @@ class View:
             digest.update(content_bytes(run))
         return digest.digest()
 
-    def _runs(self, start: str, stop: str | None, reverse: bool, blocks_per_read: int) -> Iterator[Columns]:
+    def _runs(self, start: str, stop: str | None, reverse: bool, reading: Reading) -> Iterator[Columns]:
         memtables = [(self._order, self._newest), *((frozen.order, frozen.rows) for frozen in self._frozen)]
         sources = [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
         skipping = self._skipping
         if skipping is None:
-            sources += [table.chunks(start, stop, reverse, blocks_per_read) for table in self._tables]
+            sources += [table.chunks(start, stop, reverse, *reading) for table in self._tables]
             return merge(sources, drop_tombstones=True, reverse=reverse)
         deleted = sorted(known for known in skipping.known if known.stop > start)
         for table, end in zip(self._tables, skipping.table_ends, strict=True):
             parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
-            sources.append(_table_runs(table, parts, reverse, blocks_per_read))
+            sources.append(_table_runs(table, parts, reverse, reading))
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
         return _live_runs(runs, start, stop, reverse, skipping)
 
 
 def _table_runs(
-    table: Table, parts: list[tuple[str, str | None]], reverse: bool, blocks_per_read: int
+    table: Table, parts: list[tuple[str, str | None]], reverse: bool, reading: Reading
 ) -> Iterator[Columns]:
     for start, stop in reversed(parts) if reverse else parts:
-        yield from table.chunks(start, stop, reverse, blocks_per_read)
+        yield from table.chunks(start, stop, reverse, *reading)
 
 
 def _live_runs(

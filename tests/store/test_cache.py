@@ -108,3 +108,14 @@ def test_random_reads_and_writes_against_a_dictionary(tmp_path: Path) -> None:
             row = f"t\0{rng.randrange(200):03d}"
             assert store.get(row) == model.get(row)
             assert store.peek(row) in (model.get(row), COLD)
+
+
+def test_only_the_start_of_a_repeated_scan_is_cached(tmp_path: Path) -> None:
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    rows = {f"t\0{number:03}": version(number) for number in range(200)}
+    flush(tmp_path, store, 500, rows)
+    assert store.view().scan() == in_order(rows) and store.cache.size_bytes == 0
+    assert store.view().scan() == in_order(rows) and 0 < store.cache.size_bytes < 10_000
+    for file in tmp_path.iterdir():
+        file.write_bytes(b"")
+    assert store.view().scan(limit=5) == in_order(rows)[:5]

@@ -24,7 +24,7 @@ from neumann.format.table import (
     fingerprints_of,
 )
 from neumann.store.cache import BlockCache
-from neumann.store.table_reader import COLD, PeekResult, Table
+from neumann.store.table_reader import COLD, PeekResult, Reading, Table
 from neumann.store.table_writer import write_runs
 from tests.support.rows import Rows, in_order, pairs, some_rows, sorted_columns
 from tests.support.tables import write_table
@@ -64,16 +64,16 @@ def test_a_table_without_rows_is_no_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-@pytest.mark.parametrize("blocks_per_read", [1, 3])
-def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, blocks_per_read: int) -> None:
+@pytest.mark.parametrize("reading", [Reading(1), Reading(3), Reading(3, cached_blocks=2)])
+def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, reading: Reading) -> None:
     rng = random.Random(2)
     rows = some_rows(rng, 120)
     ref, path = write(tmp_path, rows)
-    table = Table(DISK, str(path), ref)
+    table = Table(DISK, str(path), ref, BlockCache(1 << 20))
     bounds = ["", "t\0", *rng.choices(sorted(rows), k=8), "ü\0", "zz"]
     for start in bounds:
         for stop in [*bounds, None]:
-            runs = [pairs(run) for run in table.chunks(start, stop, reverse, blocks_per_read)]
+            runs = [pairs(run) for run in table.chunks(start, stop, reverse, *reading)]
             found = [pair for run in (reversed(runs) if reverse else runs) for pair in run]
             assert found == [(r, v) for r, v in in_order(rows) if start <= r and (stop is None or r < stop)]
 
