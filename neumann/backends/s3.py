@@ -105,6 +105,9 @@ class S3Backend(Backend):
         self._client = Client(_TRIES)
         self._learned = _Learned()
 
+    def close(self) -> None:
+        self._client.close()
+
     # --- reading ---------------------------------------------------------------------------------
 
     def probe(self, *, repair: bool = False) -> None:

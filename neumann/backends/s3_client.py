@@ -47,6 +47,11 @@ class Client:
                 self._connected_at, self._is_distrusted, self._versions = time.monotonic(), False, versions
             return self._connected
 
+    def close(self) -> None:
+        """End the idle connections. A request in flight finishes, and a later one connects again."""
+        if self._connected is not None:
+            self._connected[1].close()
+
     def distrust(self) -> None:
         """The credentials may be outdated."""
         self._is_distrusted = True
