@@ -189,7 +189,8 @@ async def full_disk(world: World, random: Random) -> None:
     """The disk of one machine, or of several, has little or no room for a while."""
     while not world.is_calm:
         await world.rest(random.uniform(0.2, 1.5))
-        victims = random.sample(world.machines, random.choice((1, 1, 2, len(world.machines))))
+        count = len(world.machines)
+        victims = random.sample(world.machines, min(count, random.choice((1, 1, 2, count))))
         for machine in victims:
             left = random.choice((0, 100, 4 * 1024, 30 * 1024, 200 * 1024))
             world.fault("full disk", machine.name, left)

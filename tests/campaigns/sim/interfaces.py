@@ -36,9 +36,11 @@ _Work = tuple[Callable[[], Any], DoneCallback]
 
 @dataclass(slots=True)
 class Pace:
-    """How long a machine's disk and helper take; `slowness` multiplies it."""
+    """How long a machine's disk and helper take; `slowness` multiplies it. With `has_fast_disk`, short
+    work runs on the event loop and takes no time, unless the disk is slowed."""
 
     slowness: int = 1
+    has_fast_disk: bool = False
 
     def lane_s(self, random: Random) -> float:
         """The time for one piece of lane work."""
@@ -116,13 +118,21 @@ class SimIoThread:
         if len(self._queue) == 1:
             self._begin()
 
-    can_run_inline = False  # all work takes simulated time
+    @property
+    def can_run_inline(self) -> bool:
+        return self._pace.has_fast_disk and self._pace.slowness == 1 and not self._queue
 
     def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
-        raise AssertionError("inline work although can_run_inline is False")
+        assert self.can_run_inline and not self._is_closed
+        return work(*arguments)
 
     def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
-        self.submit(work, done)
+        if self.can_run_inline:
+            assert not self._is_closed, "work for a closed lane"
+            self._queue.append((work, done))
+            self._finish()
+        else:
+            self.submit(work, done)
 
     async def run(self, work: Callable[[], Any]) -> Any:
         future = self._loop.create_future()

@@ -7,6 +7,7 @@ or only the death of the process, would leave it.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from neumann.format.names import Paths
 from neumann.node.node import Node
 from neumann.replica.responses import FutureSink, Version
 from neumann.server.rpc import _hello
+from tests.campaigns.sim.callers import Callers
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.disk import SimCrash, SimDisk
 from tests.campaigns.sim.interfaces import (
@@ -86,6 +88,7 @@ class Machine:
     rotten            the files in which bits rotted, by path, as long as some damage may be left
     was_refused       its last start was refused because of that damage
     stops_for_rot     how often its node stopped because of it
+    short_paths       how often each of callers.SHORT_PATHS was taken
     asked_to_rejoin   the process that was asked to
     """
 
@@ -102,6 +105,7 @@ class Machine:
         self.process: Process | None = None
         self.node: Node | None = None
         self.commands: SimCommands | None = None
+        self.short_paths: Counter[str] = Counter()
         self.starts = 0
         self.disks = 1
         self.is_full = False
@@ -200,6 +204,7 @@ class Machine:
         node = await process.call(Node.start(self.config, env, bootstrap=True))
         assert self._net is not None
         self.node = node
+        self._callers = process.run(Callers, node, Random(self._random.getrandbits(64)), self.short_paths)
         self._network.listen(self.address, process, self._serve, self._net, node.connection_closed)
         return node
 
@@ -277,15 +282,13 @@ class Machine:
         sink = FutureSink()
         match method, params:
             case "write", (bytes() as command,):
-                node.submit_writes(sink, (0,), (command,))
-                return await sink.future
+                return await self._callers.write(command)
             case "writes", (tuple() as commands,):
                 burst = Burst(len(commands))
                 node.submit_writes(burst, range(len(commands)), commands)
                 return await burst.answers
             case "get", (str() as table, str() as key, bool() as stale):
-                node.submit_gets(sink, (0,), (row_key(table, key),), stale=stale)
-                found = await sink.future
+                found = await self._callers.get(row_key(table, key), stale)
                 return found if found is not None and found[0] is not None else None
             case "hello", (version, _, cluster_id, timeline):
                 return _hello(node, version, cluster_id, timeline)

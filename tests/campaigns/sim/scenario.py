@@ -3,6 +3,8 @@
 Safety is checked all the time. Liveness is checked at the end: once everything is repaired, clients are
 served again, and all replicas become equal within a bounded time. Each run has at least OPERATIONS_MIN client
 operations and FAULTS_MIN faults. test_sim.py and campaign.py call it.
+
+Every fourth seed begins as one embedded store without a port, which then grows into the cluster.
 """
 
 from __future__ import annotations
@@ -10,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
+from tests.campaigns.sim.callers import SHORT_PATHS
 from tests.campaigns.sim.clients import THINK_S, Client
 from tests.campaigns.sim.disaster import rejoin, restore_apart, strike
 from tests.campaigns.sim.faults import CLOCK_FAULTS, RARE, draw, trouble
@@ -38,6 +42,9 @@ DISASTER_SHARE = 0.3
 """The share of the seeds with an archive that end in a restore from it."""
 APART_SHARE = 0.3
 """The share of the others in which a node that is cut off is restored, and the cluster runs on."""
+ALONE_S = 3.0
+ALONE_KINDS = ("crash", "weather", "slow-disk", "stall", "failed-sync", "full-disk", "clock", "reset")
+"""The faults that a single node must survive."""
 UNARCHIVED_S = 0.4
 TROUBLE_MIN_S, TROUBLE_MAX_S = 3.0, 30.0
 """The run ends after the maximum, even if clients got little done."""
@@ -64,6 +71,7 @@ EVENTS = (
     "operator's transfer",
     "operator's pause",
     "operator's rejoin",
+    "grows",
     "restores",
     "ended",
     "restored apart",
@@ -111,7 +119,7 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     began_s = world.loop.time()
     with world:
         try:
-            world.loop.run(_script(world, drawn), RUN_LIMIT_S)
+            world.loop.run(_script(world, drawn, begins_alone(seed)), RUN_LIMIT_S)
         except BaseException as caught:
             error = _innermost(caught)
             only = f" --kinds {','.join(kinds)}" if kinds else ""
@@ -132,6 +140,10 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     )
 
 
+def begins_alone(seed: int) -> bool:
+    return seed % 4 == 3
+
+
 def _counts(world: World) -> dict[str, int]:
     clients, counted = world.clients, world.counts
     known = {
@@ -147,6 +159,7 @@ def _counts(world: World) -> dict[str, int]:
         "segments": len(world.segments.digests),
         "archived": sum(archive.segments for archive in world.archives),
         "faults": counted["faults"],
+        **{name: sum(machine.short_paths[name] for machine in world.machines) for name in SHORT_PATHS},
     }
     excused = {name: counted[name] for name in EXCUSED if counted[name]}
     return known | excused | {name: counted[name] for name in sorted(world.fault_kinds)}
@@ -159,11 +172,36 @@ def _innermost(error: BaseException) -> BaseException:
     return error
 
 
-async def _script(world: World, kinds: tuple[str, ...]) -> None:
+async def _live_alone(world: World, kinds: tuple[str, ...]) -> None:
+    """Run the first machine without a port and peers, and stop it, so that it can start with them."""
+    first, *others = world.machines
+    in_cluster = first.config
+    first.config = replace(
+        in_cluster, node=NodeConfig(id=first.name, data_dir=first.paths.root, listen="", admin_listen="")
+    )
+    first.pace.has_fast_disk = world.expiry.is_portless = True
+    del world.machines[1:]
+    await world.start(first)
+    watching = keep_all_up(world) + watch(world.watch_files())
+    await world.until(world.is_formed, RECOVERY_LIMIT_S, "it leads")
+    survivable = tuple(kind for kind in kinds if kind in ALONE_KINDS)
+    await _live_through(world, survivable or ("crash",), lambda world: asyncio.sleep(ALONE_S))
+    await _recover(world, 0)
+    for task in watching:
+        task.cancel()
+    await world.stop(first)
+    first.config, world.is_calm, world.expiry.is_portless = in_cluster, False, False
+    world.machines += others
+    world.note("grows")
+
+
+async def _script(world: World, kinds: tuple[str, ...], is_alone: bool) -> None:
+    if is_alone:
+        await _live_alone(world, kinds)
     for machine in world.machines:
         await world.start(machine)
     watching = keep_all_up(world)
-    if world.random("early").random() >= EARLY_SHARE:
+    if world.random("early").random() >= EARLY_SHARE and not is_alone:
         await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
         world.note("formed")
     watching += watch(world.watch_files())

@@ -1,7 +1,8 @@
 """Rows that expire: the leader deletes none before its time is over, and locks pass to higher numbers only.
 
 A record says how many seconds a row has. They are counted in true time, from when any node first committed
-the record, or its origin, to when any node first committed the delete.
+the record, or its origin, to when any node first committed the delete. A node without ports counts those of
+an earlier start in log time.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any
 import msgpack
 
 from neumann.format.command import BATCH, EXPIRY_TABLE, PUT
-from neumann.format.frame import Kind
+from neumann.format.frame import FrameHeader, Kind
 from tests.campaigns.sim.checkers.committed import Committed
 from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.model import APPLIED
@@ -40,9 +41,10 @@ class Expiry:
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
+        self.is_portless = False
         self._committed = committed
         self._frames_seen = 0
-        self._written_s: dict[int, float] = {}
+        self._written: dict[int, tuple[float, FrameHeader]] = {}
 
     def restored(self, committed: Committed) -> None:
         """The cluster continues with this log."""
@@ -55,18 +57,21 @@ class Expiry:
             if frame.header.kind is Kind.DATA and _NAME in frame.body:
                 for index in range(frame.header.first_index, frame.header.last_index + 1):
                     if model.outcomes[index] == APPLIED:
-                        self._applied(index, operations_of(model.commands[index]), now_s)
+                        self._applied(index, operations_of(model.commands[index]), now_s, frame.header)
         self._frames_seen = len(frames)
 
-    def _applied(self, index: int, operations: Any, now_s: float) -> None:
+    def _applied(self, index: int, operations: Any, now_s: float, header: FrameHeader) -> None:
         for position, (op, table, key, condition, _) in enumerate(operations):
             if table == EXPIRY_TABLE and op == PUT:
-                self._written_s[index] = now_s
+                self._written[index] = now_s, header
             elif table == EXPIRY_TABLE and position == 0 and len(operations) > 1:
                 record = self._committed.model.value_at((table, key), condition[1])
                 assert record is not None
                 row = msgpack.unpackb(record)
-                lived_s = now_s - self._written_s[row.get("origin", condition[1:])[0]]
+                written_s, written = self._written[row.get("origin", condition[1:])[0]]
+                lived_s = now_s - written_s
+                if self.is_portless and written.term != header.term:
+                    lived_s = max(lived_s, (header.time_ns - written.time_ns) / 1e9)
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,
                     f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",

@@ -1,0 +1,54 @@
+"""The simulation takes the short paths of the only member, and finds planted bugs in them."""
+
+import pytest
+
+from neumann.errors import BadInput
+from neumann.replica.context import Context
+from neumann.replica.replica import Replica
+from tests.campaigns.sim import scenario
+from tests.campaigns.sim.callers import SHORT_PATHS
+from tests.campaigns.sim.checkers.violation import Violation
+from tests.campaigns.sim.disk import SimFile
+
+SEEDS = [seed for seed in range(120) if scenario.begins_alone(seed)]
+
+
+def run_all(kind):
+    for seed in SEEDS:
+        scenario.run(seed, (kind,))
+
+
+def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
+    counts = scenario.run(SEEDS[0], ("crash", "reset")).counts
+    assert all(counts[name] for name in (*SHORT_PATHS, "grows")), counts
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_lone_write_that_is_not_synced(monkeypatch):
+    write_now = Replica.write_now
+
+    def without_sync(*arguments):
+        with monkeypatch.context() as patch:
+            patch.setattr(SimFile, "sync", lambda self: None)
+            write_now(*arguments)
+
+    monkeypatch.setattr(Replica, "write_now", without_sync)
+    with pytest.raises(Violation):
+        run_all("crash")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_read_without_a_round_before_the_log_is_applied(monkeypatch):
+    monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.raft.is_alone))
+    with pytest.raises((Violation, BadInput), match=r"read revision|never so|in the future"):  # or a watch
+        run_all("crash")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_read_without_a_round_after_the_growth(monkeypatch):
+    monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
+    with pytest.raises(Violation, match=r"read revision|never so"):
+        run_all("stall")
