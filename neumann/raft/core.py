@@ -215,9 +215,9 @@ class Raft:
         self._follow(state.term, "", "")
         if not self._election.may_campaign():
             return
-        if rank := survivors.index(state.node_id):
-            self._election.shorten_timer(rank)
-        else:
+        rank = survivors.index(state.node_id)
+        self._election.shorten_timer(rank)
+        if not rank:
             self._campaign(pre=True)
 
     def propose(self, frame: Frame) -> None:

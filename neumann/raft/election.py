@@ -1,6 +1,6 @@
 """Elections: timers, pre-votes and votes (raft paper 5.2 and 5.4, thesis 4.2.3 and 9.6).
 
-* A pre-vote changes nothing on either side. Only the winner of a pre-vote enters a new term.
+* A pre-vote changes no term or vote. Only the winner of a pre-vote enters a new term.
 * A voter that heard from a leader within the shortest election timeout replies to no request, except in a
   leadership transfer. So a node that was cut off disturbs no other node when it comes back.
 * If the embedder finds that the leader's process is gone, the voters do not wait for that timeout. They
@@ -27,24 +27,26 @@ from neumann.raft.state import Role, State
 class Election:
     """The election timer, and the votes of the election in which this node stands."""
 
-    __slots__ = ("_elapsed_ticks", "_granted", "_random", "_refused", "_state", "_timeout_ticks")
+    __slots__ = ("_elapsed_ticks", "_granted", "_is_early", "_random", "_refused", "_state", "_timeout_ticks")
 
     def __init__(self, state: State, random: Random) -> None:
         self._state = state
         self._random = random
         self._granted: set[str] = set()
         self._refused: set[str] = set()
+        self._is_early = False
         self.restart_timer()
 
     def heard_leader(self) -> None:
         """The leader is alive: start the same timeout again."""
         self._elapsed_ticks = 0
-        if self._timeout_ticks < self._state.config.election_ticks:
+        if self._is_early:
+            self._is_early = False
             self.restart_timer()
 
     def shorten_timer(self, ticks: int) -> None:
         """Campaign after this many ticks, unless a leader or a candidate comes first."""
-        self._elapsed_ticks, self._timeout_ticks = 0, ticks
+        self._is_early, self._elapsed_ticks, self._timeout_ticks = True, 0, ticks
 
     def restart_timer(self) -> None:
         """Start a new timeout, after this node voted or changed its role."""
@@ -105,13 +107,23 @@ class Election:
         if request.pre:
             term = request.term if granted else state.term
             state.reply(node_id, VoteReply(term, granted, True, storage_id))
-            if state.role is Role.PRECANDIDATE and not self._far_enough(request):
-                self.shorten_timer(1)  # the sender may have ignored this node's request during its lease
+            if self._is_early and state.role is not Role.CANDIDATE:
+                self._meet_rival(node_id, granted)
             return
         if granted:
             state.set_vote(state.term, candidate)
             self.restart_timer()
         state.send_after_sync(node_id, VoteReply(state.term, granted, False, storage_id))
+
+    def _meet_rival(self, node_id: str, granted: bool) -> None:
+        """Early pre-votes come close together. Only one may succeed, or the real vote would be split."""
+        is_asking = self._state.role is Role.PRECANDIDATE
+        if granted and (not is_asking or node_id < self._state.node_id):
+            self._granted.clear()  # without its own vote, this node's pre-vote never succeeds
+            self._is_early = False
+            self.restart_timer()
+        elif is_asking and not granted:
+            self.shorten_timer(1)  # the rival may have ignored this node's request during its lease
 
     def _far_enough(self, request: VoteRequest) -> bool:
         last = self._state.log.last

@@ -1,6 +1,7 @@
 """`leader_lost`: an election without the timeout."""
 
 from itertools import permutations
+from random import Random
 
 import pytest
 
@@ -49,6 +50,31 @@ def test_five_voters_do_not_split_the_vote(order):
     world.run(2)
     (leader,) = leaders(world)
     assert world[leader].term == term + 1
+
+
+@pytest.mark.parametrize("behind", ["", "b", "c"])
+def test_two_survivors_never_split_the_vote(behind):
+    """Bug: pre-votes that crossed both succeeded, and the election then took a whole timeout."""
+    for seed in range(60):
+        world, chance = led_by_a(), Random(seed)
+        term = world["a"].term
+        world.isolate(*behind)
+        world.propose("a")
+        world.settle()
+        world.crash("a")
+        world.heal()
+        events = [lambda core: core.leader_lost(), lambda core: core.tick(), lambda core: core.tick()]
+        todo = {"b": events[:], "c": events[:]}
+        while todo["b"] or todo["c"] or world.packets:
+            name = chance.choice("bc")
+            if world.packets and chance.random() < 0.5:
+                world.deliver(chance.randrange(len(world.packets)))
+            elif todo[name]:
+                world.change(name, todo[name].pop(0))
+            else:
+                world.sync(name)
+        world.run(3)
+        assert [world[name].term for name in leaders(world)] == [term + 1], seed
 
 
 @pytest.mark.parametrize("name", "abcd")
