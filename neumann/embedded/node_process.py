@@ -26,6 +26,7 @@ from neumann.embedded.preflight import check as check  # noqa: PLC0414 - see att
 from neumann.embedded.sockets import Sockets
 from neumann.env import daemon, local
 from neumann.env.io_thread import RealIoThread
+from neumann.env.shared_page import SharedPage
 from neumann.errors import (
     DiskFull,
     InUse,
@@ -35,6 +36,7 @@ from neumann.errors import (
     StorageFailed,
     WrongHistory,
 )
+from neumann.format.change_page import ChangePage
 from neumann.format.rpc import error_to_wire
 from neumann.node import readiness
 from neumann.node.node import Node
@@ -163,11 +165,22 @@ async def _serve(server: Running, applications: Applications, sockets: Sockets) 
         with (
             sockets.serving(local.RPC, partial(connect, server.rpc.accept_local)),
             sockets.serving(local.HTTP, serve_http),
+            _serving_page(node, sockets),
         ):
             node.host.spawn(_report_readiness(node, applications))
             await server.until(applications.stop)
             if (replica := node.replica) and replica.protector:  # HTTP requests in progress delay the stop
                 replica.protector.hurry(replica.raft.last.index)
+
+
+def _serving_page(node: Node, sockets: Sockets) -> contextlib.AbstractContextManager[None]:
+    try:
+        page = SharedPage(node.paths.root)
+    except OSError as error:
+        log.warning("applications can't cache rows, because no shared memory is available: %s", error)
+        return contextlib.nullcontext()
+    node.host.use_page(ChangePage(page.words))
+    return sockets.serving(local.PAGE, page.send)
 
 
 def _upload_now(node: Node) -> None:

@@ -4,6 +4,7 @@
   rpc               socket: the client protocol
   http              socket: the HTTP API, for neumann-admin
   control           socket: applications attach and detach (embedded/attachment.py)
+  page              socket: passes the memory that validates cached rows (env/shared_page.py)
   node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
   attached.lock     shared by the applications that have the store open
@@ -20,7 +21,7 @@ from collections.abc import Iterator
 
 from neumann.errors import ConfigError
 
-SOCKETS = RPC, HTTP, CONTROL = "rpc", "http", "control"
+SOCKETS = RPC, HTTP, CONTROL, PAGE = "rpc", "http", "control", "page"
 NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
 ATTACHED_LOCK, RESTART_LOCK = "attached.lock", "restart.lock"
 SCHEME = "unix:"

@@ -34,6 +34,7 @@ from neumann.errors import (
     StorageFailed,
     Unavailable,
 )
+from neumann.format.change_page import ChangePage
 from neumann.format.history import History
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.message import SnapshotOffer
@@ -93,6 +94,7 @@ class Host:
         self.metrics = Metrics()
         self.replica: Replica | None = None
         self.protector: Protector | None = None
+        self._page: ChangePage | None = None
         self.decision = Decision(Action.WAIT, "starting")
         self.on_disk = DiskState()
         self.was_in_service = False
@@ -360,7 +362,7 @@ class Host:
         for kind, outcome in opened.corruption:
             self.metrics.count_corruption(kind, outcome)
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
-        self.replica = replica
+        self.replica, replica.page = replica, self._page
         replica.peers.unreachable = self.formation.unreachable
         self.env.net.bind(replica.peers)
         try:
@@ -552,6 +554,13 @@ class Host:
         """The error for a request that this node can't serve now."""
         _, reason, remedy = self.serving()
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
+
+    def use_page(self, page: ChangePage) -> None:
+        """Have this replica and all later ones keep the page up to date."""
+        self._page = page
+        if self.replica is not None:
+            self.replica.page = page
+            self.replica.update_page()
 
     def take_config(self, config: Config) -> None:
         self.config = self.formation.config = config

@@ -237,6 +237,8 @@ class Applier:
         if self._tail:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
+        if (page := self._context.page) is not None:
+            page.note(commands or ())
         memtable = self._store.active
         written = memtable.rows if rows or memtable.is_read else None
         result = apply_data(self._state, header, commands, written, rows.get)

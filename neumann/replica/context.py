@@ -14,6 +14,7 @@ from typing import NamedTuple
 from neumann.config import Config
 from neumann.env import Env, IoThread
 from neumann.errors import DiskFull, NeumannError, Unavailable
+from neumann.format.change_page import ChangePage
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Incarnation
 from neumann.format.manifest import Manifest
@@ -54,6 +55,8 @@ class Context(ABC):
     store: LsmTree
     state: MachineState
     has_ended = False
+    page: ChangePage | None = None
+    """In a node process: what validates the rows that applications have cached."""
     fail_on_error: AbstractContextManager[None]
     """Use `with context.fail_on_error:` for work that must not end half way. An error there leaves an unknown
     state, so it ends the replica. The caller gets the error too."""

@@ -198,6 +198,8 @@ class Replica(Context):
         if ready.diverged:
             self.diverged(ready.diverged)
             return
+        if self.page is not None:
+            self.update_page()  # before a new member, or another leader, can hear from this node
         if ready.frames or ready.truncate_after is not None:
             self.wal.stage(ready.frames, ready.truncate_after)
             self.applier.appended(ready.frames, ready.truncate_after)
@@ -329,6 +331,8 @@ class Replica(Context):
 
     def _halt(self, error: NeumannError) -> None:
         self.has_ended = True
+        if self.page is not None:
+            self.page.invalidate()
         self.space.stop()
         if self._timer is not None:
             self._timer.cancel()
@@ -363,6 +367,7 @@ class Replica(Context):
                 self.duties.check(ticked=True)
                 self.expiry.check()
                 self.archiving.break_if_due()
+            self.update_page()
             self.pump()
 
     # --- events ----------------------------------------------------------------------------------
@@ -443,7 +448,13 @@ class Replica(Context):
         self.changed()
 
     def changed(self) -> None:
+        self.update_page()
         self._owner.replica_changed()
+
+    def update_page(self) -> None:
+        """With `peers`, a restore elsewhere may supersede a suspended node, which can't update the page."""
+        if self.page is not None:
+            self.page.set_linearizable(self.reads_alone and not self.config.node.others)
 
     def diverged(self, text: str) -> None:
         """A file under raft/ records it, so that later starts neither serve nor vote. `rejoin`

@@ -38,6 +38,7 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
     os.kill(pid := node_pid(data), signal.SIGSTOP)
     (data / ".run/rpc").unlink()  # sockets can't be copied
     (data / ".run/control").unlink()
+    (data / ".run/page").unlink()
     (data / ".run/http").unlink(missing_ok=True)
     LOSSES[loss](data)
     left = files_in(data).keys()

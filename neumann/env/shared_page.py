@@ -1,0 +1,93 @@
+"""Passes the memory of a change page (format/change_page.py) from a node process to its applications.
+
+The memory has no name, so no other process can take it over. Its descriptor travels over a connection to the
+socket `page`, which then stays silent. When that connection has ended, the page belongs to a dead process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import select
+import socket
+import tempfile
+
+from neumann.env import local
+from neumann.format.change_page import PAGE_BYTES, VERSION
+
+
+class SharedPage:
+    """The node process's side. It lasts as long as the process."""
+
+    def __init__(self, data_dir: str) -> None:
+        if hasattr(os, "memfd_create"):
+            self._file = os.fdopen(os.memfd_create("neumann-page"), "w+b")
+        else:
+            self._file = tempfile.TemporaryFile(dir=local.run_directory(data_dir))  # noqa: SIM115
+        self._file.write(bytes(PAGE_BYTES))  # a hole that can't be filled later would raise SIGBUS
+        self._file.flush()
+        self.words = memoryview(mmap.mmap(self._file.fileno(), PAGE_BYTES)).cast("Q")
+
+    async def send(self, connection: socket.socket) -> None:
+        """Pass the page, and keep the connection until the application ends it."""
+        try:
+            socket.send_fds(connection, [VERSION], [self._file.fileno()])
+        except OSError:
+            connection.close()
+            raise
+        await asyncio.get_running_loop().connect_accepted_socket(asyncio.Protocol, connection)
+
+
+class PageConnection(socket.socket):
+    """An application's side. It closes with its last reference, so never while a thread uses it."""
+
+    words: memoryview
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__(fileno=descriptor)
+        self.setblocking(False)
+        self._epoll = select.epoll() if hasattr(select, "epoll") else None  # a third of the cost of `recv`
+        if self._epoll is not None:
+            self._epoll.register(self, select.EPOLLIN)
+
+    def is_connected(self) -> bool:
+        """Whether the node process was still alive when this was called."""
+        if self._epoll is not None:
+            return not self._epoll.poll(0, 1)
+        try:
+            self.recv(1)
+        except OSError as error:
+            return type(error) is BlockingIOError
+        return False
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class PageReceiver:
+    """Requests the page of the current node process, without ever waiting for it."""
+
+    def __init__(self, data_dir: str) -> None:
+        self._data_dir = data_dir
+        self._pending: PageConnection | None = None
+
+    def receive(self) -> PageConnection | None:
+        """None while there is no page: reads then go to the node. One thread at a time may call it."""
+        page, self._pending = self._pending, None
+        descriptors: list[int] = []
+        try:
+            page = page or PageConnection(local.connect(self._data_dir, local.PAGE).detach())
+            version, descriptors, _, _ = socket.recv_fds(page, len(VERSION), 1)
+            if version != VERSION or not descriptors:
+                return None
+            page.words = memoryview(mmap.mmap(descriptors[0], PAGE_BYTES, access=mmap.ACCESS_READ)).cast("Q")
+            return page
+        except BlockingIOError:
+            self._pending = page
+        except OSError:  # the node process is starting, or is of a release before 0.4.0
+            pass
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+        return None

@@ -1,0 +1,56 @@
+"""The page of shared memory in which a node process shows which rows have changed. PURE.
+
+    word 0        the state: odd while the node's own rows are linearizable
+    the others    slots: for each hash of a row's address, a number of the last frame that wrote it
+
+The words have 64 bits, and only grow. So a row is unchanged while the sum of the state and its slot, its
+stamp, is the same. docs/internals/decisions.md has the argument, and client/row_cache.py the reader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from zlib import crc32
+
+from neumann.format.command import BATCH, CHECK, SEPARATOR
+
+VERSION = b"\x01"
+"""Of this layout. Applications of another release may attach to the node process."""
+STATE = 0
+_SLOTS = 1 << 18
+PAGE_BYTES = 8 * (1 + _SLOTS)
+
+
+def slot_of(address: str) -> int:
+    """The position of a row's word."""
+    return 1 + crc32(address.encode()) % _SLOTS
+
+
+class ChangePage:
+    """The node's side, and the only writer."""
+
+    def __init__(self, words: memoryview) -> None:
+        self._words = words
+        self._frames = 0
+
+    def note(self, commands: Sequence[Any]) -> None:
+        """Invalidate the rows of these commands. Call it before they are applied, without suspending."""
+        words = self._words
+        self._frames = number = self._frames + 1  # not its index: a rejoin can take that back
+        try:
+            for command in commands:
+                for operation in command[6] if command[0] == BATCH else (command,):
+                    if operation[0] != CHECK:
+                        words[slot_of(operation[1] + SEPARATOR + operation[2])] = number
+        except (TypeError, ValueError, IndexError, KeyError):  # a malformed command must not raise (R3)
+            words[STATE] += 2
+
+    def set_linearizable(self, is_linearizable: bool) -> None:
+        """A change invalidates all rows."""
+        if self._words[STATE] % 2 != is_linearizable:
+            self._words[STATE] += 1
+
+    def invalidate(self) -> None:
+        """Invalidate all rows, and end linearizable reads."""
+        self._words[STATE] += 2 - self._words[STATE] % 2
