@@ -18,9 +18,7 @@ from neumann.env.clock import RealEntropy
 from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge, Unavailable
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE
-from neumann.format.status import Status
 from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
-from neumann.query.statement import Params, QueryResult
 
 T = TypeVar("T")
 WAIT_S = 30.0
@@ -95,13 +93,7 @@ def keeping(raised: BaseException | None) -> Iterator[None]:
 
 
 class Rows(ABC):
-    """The base of neumann.Store (store.py). A subclass commits commands and reads rows, pages and changes;
-    everything else is here.
-    """
-
-    async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
-        with keeping(raised):
-            await self.close()
+    """The row methods of neumann.Store (store.py). A subclass commits commands, and reads rows and pages."""
 
     async def ready(self, wait_s: float = WAIT_S) -> None:
         """Wait until the store serves linearizable reads. Raises Unavailable after `wait_s` seconds."""
@@ -258,8 +250,18 @@ class Rows(ABC):
             rows: Sequence[Any] = ()
             if len(conditions) > 1:
                 with suppress(NeumannError):
-                    rows = await asyncio.gather(*(self._read(*one[:2], False) for one in conditions))
+                    rows = await self._read_all(conditions)
             raise explained(error, conditions, rows) from None
+
+    async def _read_all(self, rows: Sequence[Sequence[Any]]) -> Sequence[Sequence[Any] | None]:
+        """Read each (table, key, ...) concurrently."""
+        return await asyncio.gather(*(self._read(row[0], row[1], False) for row in rows))
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def _time_s(self) -> float:
+        return asyncio.get_running_loop().time()
 
     async def scan(
         self,
@@ -302,37 +304,6 @@ class Rows(ABC):
         """The feature level that all nodes support (docs/internals/format.md, Versions)."""
 
     @abstractmethod
-    async def tables(self, *, stale: bool = False) -> list[str]:
-        """Names of the tables that hold a row."""
-
-    async def query(
-        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
-    ) -> QueryResult:
-        """Run one SQL statement on a consistent view of all tables; returns columns, rows and the index."""
-        rows_max = arguments.count("rows_max", rows_max)
-        return await self._query(text("sql", sql), arguments.sql_params(params), bool(stale), rows_max)
-
-    @abstractmethod
-    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
-        """Run a statement whose arguments have been checked."""
-
-    @abstractmethod
-    async def snapshot(self) -> dict[str, Any]:
-        """Take a snapshot, and publish it on a majority."""
-
-    @abstractmethod
-    async def restore_point(self, name: str) -> dict[str, Any]:
-        """Create a named restore point, as a target for point-in-time recovery."""
-
-    @abstractmethod
-    async def status(self) -> Status:
-        """The verdict with its cause and remedy, the leader, the members and the state of protection."""
-
-    @abstractmethod
-    async def close(self) -> None:
-        """Close the store."""
-
-    @abstractmethod
     async def _commit(self, plain: command.Command) -> int:
         """Commit a command that has no session; returns its index."""
 
@@ -373,7 +344,7 @@ class Update:
 
     async def read(self) -> Any:
         """The row's value, or None."""
-        self._started_s = asyncio.get_running_loop().time()
+        self._started_s = self._store._time_s()
         row = await self._store.get(self.table, self.key)
         self._revision = None if row is None else row.revision
         if row is not None and self._record_key:
@@ -398,9 +369,9 @@ class Update:
                 await self._store._await_watches()
                 await self._store._commit(command.batch(self._keeping_expiry(value)))
         except ConditionFailed:
-            attempt_s = asyncio.get_running_loop().time() - self._started_s
+            attempt_s = self._store._time_s() - self._started_s
             longest_s = min(self._backoff * attempt_s, _BACKOFF_S_MAX)  # an attempt may span a failover
-            await asyncio.sleep(self._store._entropy.randrange(1000) / 1000 * longest_s)
+            await self._store._sleep(self._store._entropy.randrange(1000) / 1000 * longest_s)
             self._backoff = min(2 * self._backoff, 2**_WAITS_DOUBLE)
             return False
         return True

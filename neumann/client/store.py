@@ -8,11 +8,15 @@ from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any
 
+from neumann.client import arguments
 from neumann.client.arguments import seconds, text
 from neumann.client.locks import Held, hold
 from neumann.client.queue import Queues
+from neumann.client.rows import keeping
 from neumann.client.transaction import Transactional
 from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.format.status import Status
+from neumann.query.statement import Params, QueryResult
 
 if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
@@ -27,6 +31,10 @@ class Store(Transactional, Queues):
 
     _key_file = ""
     """The configured `encryption_key_file`."""
+
+    async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
+        with keeping(raised):
+            await self.close()
 
     def lock(
         self, name: str, *, ttl: float = 10.0, wait_s: float | None = None
@@ -91,6 +99,37 @@ class Store(Transactional, Queues):
             f"the writes are not known to be in the repository after {timeout_s:g} s: {problem}",
             remedy="the upload continues: wait again, or see the problems in status()",
         )
+
+    @abstractmethod
+    async def tables(self, *, stale: bool = False) -> list[str]:
+        """Names of the tables that hold a row."""
+
+    async def query(
+        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
+    ) -> QueryResult:
+        """Run one SQL statement on a consistent view of all tables; returns columns, rows and the index."""
+        rows_max = arguments.count("rows_max", rows_max)
+        return await self._query(text("sql", sql), arguments.sql_params(params), bool(stale), rows_max)
+
+    @abstractmethod
+    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
+        """Run a statement whose arguments have been checked."""
+
+    @abstractmethod
+    async def snapshot(self) -> dict[str, Any]:
+        """Take a snapshot, and publish it on a majority."""
+
+    @abstractmethod
+    async def restore_point(self, name: str) -> dict[str, Any]:
+        """Create a named restore point, as a target for point-in-time recovery."""
+
+    @abstractmethod
+    async def status(self) -> Status:
+        """The verdict with its cause and remedy, the leader, the members and the state of protection."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close the store."""
 
     @abstractmethod
     async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
