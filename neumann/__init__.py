@@ -126,6 +126,7 @@ class _Default(float):
 
 
 _TIMEOUT_S = _Default(10.0)
+_ROW_CACHE_BYTES = 32 * 1024 * 1024
 
 
 def open(
@@ -141,6 +142,7 @@ def open(
     restore_if_missing: bool = False,
     wait_s: float = 30.0,
     timeout_s: float = _TIMEOUT_S,
+    row_cache_bytes: int = _ROW_CACHE_BYTES,
     **settings: object,
 ) -> EmbeddedStore | SharedStore:
     """The store in the directory `path`, which is created if needed. Use it with `async with`, or await it.
@@ -155,8 +157,9 @@ def open(
       A cluster is restored only if all `peers` are empty.
 
     Opening waits up to `wait_s` seconds for the cluster; with 0, call `ready` later. `timeout_s` limits each
-    call; unless it is passed, only the writes of a store in this process. `settings` are any other keys of
-    the configuration, such as `tls="require"`."""
+    call; unless it is passed, only the writes of a store in this process. `row_cache_bytes` limits the rows
+    of a shared store that this process keeps in memory; 0 turns that cache off. `settings` are any other keys
+    of the configuration, such as `tls="require"`."""
     if sys.platform == "win32":
         from neumann.errors import NeumannError
 
@@ -177,6 +180,7 @@ def open(
         restore_if_missing=restore_if_missing,
         wait_s=wait_s,
         timeout_s=timeout_s,
+        row_cache_bytes=row_cache_bytes,
     )
     data_dir = options.config.node.data_dir
     if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):

@@ -29,6 +29,8 @@ from typing import Any, Self, cast
 
 from neumann.client import arguments
 from neumann.client.contact import Cluster, Contact
+from neumann.client.link import Link
+from neumann.client.row_cache import NO_CACHE, RowCache
 from neumann.client.session import Session
 from neumann.client.store import Store
 from neumann.client.transaction import Span
@@ -54,11 +56,12 @@ from neumann.format.status import Status
 from neumann.machine.outcome import Outcome, index_of
 from neumann.query.statement import Params, QueryResult
 
-_ATTEMPT_S = 2.0
+ATTEMPT_S = 2.0
 """The timeout of one attempt at a write, get or watch: a dead machine does not close the connection."""
 _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
 """Errors that a leader change resolves. All others are raised to the caller."""
+RETRIED = (*_NOT_DONE, "outcome_unknown")
 _TIMEOUT_S = 10.0
 _VOID = command.batch([(command.CHECK, "neumann", "void", (command.REVISION, 0), None)])
 """No row has revision 0."""
@@ -192,7 +195,7 @@ class Client(Store):
         wait_s = min(wait_s, WATCH_S, self._timeout_s / 3)
         params = (table, prefix, since, wait_s, self.timeline or "")
         changes, through = await self._request(
-            self._here(), "watch", params, self._deadline(), repeatable=True, attempt_s=wait_s + _ATTEMPT_S
+            self._here(), "watch", params, self._deadline(), repeatable=True, attempt_s=wait_s + ATTEMPT_S
         )
         return changes, through
 
@@ -207,7 +210,7 @@ class Client(Store):
         head, value = plain[:4], plain[6]
         while True:
             session = contact.session or await self._open_session(contact, begun_s)
-            serial = await session.take(_bytes_in(value))
+            serial = await session.take(bytes_in(value))
             try:
                 raw = command.encode((*head, session.id, serial, value))
                 deadline = contact.deadline(begun_s, self._timeout_s)
@@ -244,21 +247,21 @@ class Client(Store):
             return contact.session
 
     async def _until_known(
-        self, raw: bytes, deadline: float, ranges: Sequence[object] = ()
+        self, raw: bytes, deadline: float, ranges: Sequence[object] = (), *, is_open: bool = False
     ) -> tuple[tuple[int, int], bool]:
         """Retry a command that has a session until there is a response.
 
         Returns ((index, outcome), whether an earlier attempt may have reached the cluster).
         """
         contact, loop = self._here(), asyncio.get_running_loop()
-        is_open, is_void = False, False
+        is_void = False
         invalid: BadInput | None = None
         while True:
             link = None
             try:
                 async with asyncio.timeout_at(deadline):
                     link = await contact.link()
-                async with asyncio.timeout_at(min(deadline, loop.time() + _ATTEMPT_S)):
+                async with asyncio.timeout_at(min(deadline, loop.time() + ATTEMPT_S)):
                     index, outcome = await link.call("write_if" if ranges else "write", (raw, *ranges))
                     contact.responded_s = loop.time()
                 if invalid is not None and outcome == Outcome.CONDITION_FAILED:
@@ -301,17 +304,19 @@ class Client(Store):
 
     # --- requests to the leader ------------------------------------------------------------------
 
-    async def _call(self, method: str, params: Sequence[Any], *, repeatable: bool = False) -> Any:
+    async def _call(
+        self, method: str, params: Sequence[Any], *, repeatable: bool = False, spent_s: float = 0.0
+    ) -> Any:
         """Send a request to the leader, within the limit on concurrent calls.
 
         Reads and `repeatable` requests are also retried after a broken connection.
         """
-        contact, begun_s = self._here(), asyncio.get_running_loop().time()
+        contact, begun_s = self._here(), asyncio.get_running_loop().time() - spent_s
         repeatable = repeatable or method in ("get", "scan", "query", "tables", "status")
         async with contact.turns:
             deadline = contact.deadline(begun_s, self._timeout_s)
             attempt_s = (
-                _ATTEMPT_S if method in ("get", "validate") else math.inf
+                ATTEMPT_S if method in ("get", "validate") else math.inf
             )  # other requests may take long
             response = await self._request(
                 contact, method, params, deadline, repeatable=repeatable, attempt_s=attempt_s
@@ -358,12 +363,38 @@ class Client(Store):
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 may_be_done = isinstance(error, OutcomeUnknown) and not repeatable
-                is_final = error.code not in (*_NOT_DONE, "outcome_unknown")
+                is_final = error.code not in RETRIED
                 if may_be_done or is_final or asyncio.get_running_loop().time() + _RETRY_S >= deadline:
                     raise
                 if link is not None:
                     contact.leave(link)
                 await asyncio.sleep(_RETRY_S)
+
+    # --- for the blocking path (blocking_client.py) ----------------------------------------------
+
+    def _row_cache(self) -> RowCache:
+        return NO_CACHE
+
+    def _link_to_follow(self, loop: asyncio.AbstractEventLoop) -> Link | None:
+        """The link of that loop, if another thread may send requests to the same node."""
+        contact = self._contacts.get(loop)
+        return contact.settled_link if contact is not None else None
+
+    async def _call_again(
+        self, failed: Link | None, spent_s: float, method: str, params: Sequence[Any]
+    ) -> Any:
+        """Continue a repeatable request whose first attempt has failed at the node of that link."""
+        if failed is not None:
+            self._here().leave(failed)
+        return await self._call(method, params, repeatable=True, spent_s=spent_s)
+
+    async def _write_again(
+        self, failed: Link | None, spent_s: float, raw: bytes, is_open: bool
+    ) -> tuple[tuple[int, int], bool]:
+        """The same for a write with a session. `is_open`: that attempt may have reached the cluster."""
+        if failed is not None:
+            self._here().leave(failed)
+        return await self._until_known(raw, self._deadline() - spent_s, is_open=is_open)
 
 
 @contextmanager
@@ -381,6 +412,6 @@ def _needing_transactions() -> Iterator[None]:
         ) from error
 
 
-def _bytes_in(value: Any) -> int:
+def bytes_in(value: Any) -> int:
     packed = [op[4] for op in value] if isinstance(value, list | tuple) else [value]
     return sum(len(one) for one in packed if one is not None)

@@ -92,6 +92,13 @@ class Contact:
         link.retire()
         self._retired = [one for one in (*self._retired, link) if one.transport is not None]
 
+    @property
+    def settled_link(self) -> Link | None:
+        """The current link, unless it is down or only serves until the leader is found. For any thread."""
+        link = self._link
+        is_up = link is not None and link.transport is not None
+        return link if link and is_up and (link.leads or local.is_address(link.address)) else None
+
     async def link(self) -> Link:
         """The link to the leader, or to a follower if the leader can't be reached. Unavailable if there is
         none."""
@@ -185,7 +192,7 @@ class Contact:
     async def _hello(
         self, address: str, reasons: list[str], *, must_serve: bool = True
     ) -> tuple[Link, dict[str, Any]] | None:
-        cluster, link = self._cluster, Link()
+        cluster, link = self._cluster, Link(address)
         context = cluster.credentials.context
         try:
             async with asyncio.timeout(self._dial_s):

@@ -19,7 +19,8 @@ class Link(asyncio.Protocol):
     `leader` is the leader that the server reported, and `leads` whether that is the server itself.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, address: str = "") -> None:
+        self.address = address
         self.transport: asyncio.Transport | None = None
         self.leads = False
         self.leader = ""

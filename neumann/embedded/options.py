@@ -30,6 +30,7 @@ class Options(NamedTuple):
     restore_if_missing: bool
     wait_s: float
     timeout_s: float
+    row_cache_bytes: int
 
 
 def options_of(
@@ -41,6 +42,7 @@ def options_of(
     restore_if_missing: bool,
     wait_s: float,
     timeout_s: float,
+    row_cache_bytes: int,
 ) -> Options:
     """Raises ConfigError for an invalid setting, or one that could have no effect."""
     data_dir = absolute_path(path)
@@ -53,6 +55,8 @@ def options_of(
     ):
         if not isinstance(value, bool):
             raise _refusal(name, f"must be True or False, not {value!r}", "")
+    if type(row_cache_bytes) is not int or row_cache_bytes < 0:
+        raise _refusal("row_cache_bytes", f"must be an integer, 0 or more, not {row_cache_bytes!r}", "")
     if shared is False and reasons:
         raise _refusal(reasons[0], "needs a node process", "remove shared=False")
     _check_effects(config, restore_if_missing)
@@ -73,6 +77,7 @@ def options_of(
         restore_if_missing,
         arguments.seconds("wait_s", wait_s, may_be_zero=True),
         arguments.seconds("timeout_s", timeout_s),
+        row_cache_bytes,
     )
 
 

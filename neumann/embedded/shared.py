@@ -7,12 +7,14 @@ import contextlib
 import hashlib
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from typing import Any, Self
 
 from neumann import __version__
 from neumann.client import Client, arguments
 from neumann.client.contact import Contact
+from neumann.client.link import Link
+from neumann.client.row_cache import MISS, NO_CACHE, RowCache
 from neumann.client.rows import WAIT_S
 from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
 from neumann.embedded.options import NODE_ID, Options, not_open
@@ -20,11 +22,14 @@ from neumann.env import local
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
+from neumann.env.shared_page import PageReceiver
 from neumann.errors import Corrupt, NeumannError, Unavailable
 from neumann.format.command import Command
 
 _PROCESS = "neumann.embedded.node_process"
 _POLL_S = 0.005
+_HITS_PER_YIELD = 128
+"""A cached read never suspends, and a task that polls a row must not starve the others."""
 _SILENT_S = CLOSE_S + 10.0
 """A start may have to wait for the previous node process to stop."""
 _VARIABLES = ("AWS_", "NEUMANN_SSH", "SSH_AUTH_SOCK", "HOME")
@@ -44,6 +49,8 @@ class SharedStore(Client):
         self._leaving: Attachment | None = None  # stays set if a `close` is cancelled, for the next one
         self._reattached: dict[Attachment, Attachment] = {}
         self._was_ready = False
+        self._cache = NO_CACHE
+        self._hits = 0
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -54,6 +61,7 @@ class SharedStore(Client):
             return self
         self._cluster.cluster_id = self._cluster.timeline = None  # it may have been restored while closed
         self._claim, self._was_ready = _claim(self._options), False
+        self._cache = self._new_cache()
         self._attachment = Attachment(self._data_dir, self._claim)
         try:
             await self._started()
@@ -98,6 +106,30 @@ class SharedStore(Client):
             raise Unavailable(text, remedy=failure.remedy, detail={"unusable": attachment.has_ended})
         return super()._here()
 
+    def _new_cache(self) -> RowCache:
+        return RowCache(PageReceiver(self._data_dir).receive, self._options.row_cache_bytes)
+
+    def _row_cache(self) -> RowCache:
+        attachment = self._attachment
+        is_usable = attachment is not None and not attachment.is_inherited and attachment.failure is None
+        return self._cache if is_usable else NO_CACHE
+
+    def _link_to_follow(self, loop: asyncio.AbstractEventLoop) -> Link | None:
+        attachment = self._attachment
+        if attachment is None or attachment.failure is not None:
+            return None
+        return super()._link_to_follow(loop) if self._was_ready or attachment.state == READY else None
+
+    async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
+        cache = self._row_cache()
+        if (version := cache.find(table, key, stale)) is MISS:
+            keep = cache.expect(table, key, stale)
+            return keep(await super()._read(table, key, stale))
+        self._hits += 1
+        if not self._hits % _HITS_PER_YIELD:
+            await asyncio.sleep(0)
+        return version
+
     async def _commit(self, plain: Command) -> int:
         if not self._was_ready:  # with wait_s=0, a forming cluster would acknowledge on a single disk
             await self._formed(self._deadline())
@@ -110,6 +142,7 @@ class SharedStore(Client):
             raise not_open()
         if attachment.is_inherited:
             created = Attachment(self._data_dir, self._claim, is_first=False)
+            self._cache = self._new_cache()
             attachment = self._attachment = self._reattached.setdefault(attachment, created)
             if attachment is not created:  # another thread was faster
                 created.detach()
@@ -147,7 +180,7 @@ class SharedStore(Client):
     async def _detach(self) -> NeumannError | None:
         """Returns the error with which the node stopped, if any."""
         attachment = self._leaving = self._attachment or self._leaving
-        self._attachment = None
+        self._attachment, self._cache = None, NO_CACHE
         for contact in list(self._contacts.values()):  # the store may be restored before it is opened again
             contact.session = None
         if attachment is None or attachment.is_inherited:

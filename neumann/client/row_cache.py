@@ -1,0 +1,117 @@
+"""The rows that an application has read from its node process, validated by format/change_page.py.
+
+Rows are kept packed, so callers never share a value. Any thread may use the cache.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum
+from functools import partial
+from sys import getsizeof
+from typing import Any, Final, Literal, Protocol
+
+from neumann.env.mutex import Mutex
+from neumann.format.change_page import STATE, slot_of
+from neumann.format.command import SEPARATOR, row_key
+
+Version = Sequence[Any] | None
+"""(packed value, revision, time_ns), or None for an absent row."""
+_Entry = tuple[bytes | None, int, int, int, int]
+"""(packed value or None, revision, time_ns, slot, stamp). Flat, because a hit mostly waits for memory."""
+_ENTRY_BYTES = 320
+"""The Python objects of an entry, besides its address and the bytes of its value."""
+
+
+class _Miss(Enum):
+    MISS = 0
+
+
+MISS: Final = _Miss.MISS
+
+
+class Page(Protocol):
+    """A change page, and the connection over which it came."""
+
+    words: memoryview
+
+    def is_connected(self) -> bool: ...
+
+
+class RowCache:
+    """`receive` returns the page of the current node process, or None. It must not wait."""
+
+    def __init__(self, receive: Callable[[], Page | None], bytes_max: int) -> None:
+        self._receive, self._bytes_max = receive, bytes_max
+        self._receiving = Mutex()
+        self._rows: _RowsOfPage | None = None
+
+    def find(self, table: str, key: str, stale: bool) -> Version | Literal[_Miss.MISS]:
+        """What the node would return now, if this process has it."""
+        if (rows := self._rows) is None:
+            return MISS
+        entry = recent = rows.recent.get(address := f"{table}{SEPARATOR}{key}")
+        if entry is None and (entry := rows.older.get(address)) is None:
+            return MISS
+        page = rows.page
+        state = page.words[STATE]
+        if state + page.words[entry[3]] != entry[4] or not (stale or state % 2) or not page.is_connected():
+            return MISS
+        if recent is None:
+            rows.add(address, entry)
+        return None if entry[0] is None else entry[:3]
+
+    def expect(self, table: str, key: str, stale: bool) -> Callable[[Version], Version]:
+        """Call it before the request for a row is sent. Pass the response through the result, to keep it."""
+        rows = self._current() if self._bytes_max else None
+        if rows is None or not ((state := rows.page.words[STATE]) % 2 or stale):
+            return _unchanged
+        slot = slot_of(address := row_key(table, key))
+        return partial(rows.keep, address, slot, state + rows.page.words[slot])
+
+    def _current(self) -> _RowsOfPage | None:
+        rows = self._rows
+        if (rows is None or not rows.page.is_connected()) and self._receiving.acquire(False):
+            try:
+                self._rows = None
+                if (page := self._receive()) is not None:
+                    self._rows = _RowsOfPage(page, self._bytes_max // 2)
+            finally:
+                self._receiving.release()
+        return self._rows
+
+
+class _RowsOfPage:
+    """Two generations of up to `bytes_max` each. A row that is not read during one of them is dropped. Unlike
+    an exact LRU order, that costs a hit nothing, and needs no lock."""
+
+    def __init__(self, page: Page, bytes_max: int) -> None:
+        self.page = page
+        self.recent: dict[str, _Entry] = {}
+        self.older: dict[str, _Entry] = {}
+        self._bytes, self._bytes_max = 0, bytes_max
+
+    def keep(self, address: str, slot: int, stamp: int, version: Version) -> Version:
+        packed, revision, time_ns = version or (None, 0, 0)
+        self.add(address, (packed, revision, time_ns, slot, stamp))
+        return version
+
+    def add(self, address: str, entry: _Entry) -> None:
+        if (size := _size(address, entry)) > self._bytes_max:
+            return
+        replaced = self.recent.get(address)
+        self._bytes += size - (_size(address, replaced) if replaced else 0)
+        if self._bytes > self._bytes_max:
+            self.older, self.recent, self._bytes = self.recent, {}, size
+        self.recent[address] = entry
+
+
+def _size(address: str, entry: _Entry) -> int:
+    return _ENTRY_BYTES + getsizeof(address) + len(entry[0] or b"")
+
+
+def _unchanged(version: Version) -> Version:
+    return version
+
+
+NO_CACHE = RowCache(lambda: None, 0)
