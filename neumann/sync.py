@@ -6,7 +6,8 @@
         row = db.get("cities", "berlin")
 
 Each method is that of neumann.Store without `await`, with the same guarantees and errors. An event loop in a
-background thread does the work. Any number of threads may share one store; their requests are batched.
+background thread does the work, except for single requests that the calling thread can send itself. Any
+number of threads may share one store; their requests are batched.
 Clients and shared stores also work in a forked child, where an in-process store raises an error.
 
 Without `with`, a store stays open until `close` or the end of the program. Calls of `open` with the same
@@ -23,10 +24,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 import neumann
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, arguments
+from neumann.client.blocking_client import BlockingClient, BlockingLink, Runner, finish
 from neumann.client.blocking_rows import BlockingRows
-from neumann.client.rows import Operation, keeping
+from neumann.client.row_cache import MISS
+from neumann.client.rows import Operation, Rows, keeping
 from neumann.config import SecurityConfig
 from neumann.embedded import sharing
+from neumann.env.blocking_connection import can_block
 from neumann.env.loop_thread import Caller, LoopThread, Turns
 from neumann.env.mutex import Mutex
 from neumann.env.threads import check_gevent
@@ -71,6 +75,7 @@ class Store(BlockingRows):
         self._opening = Mutex()
         self._is_closed = False
         self._thread: LoopThread | None = None
+        self._link: BlockingLink | None = None
         self._inherited: list[LoopThread] = []  # a forked child must not delete its parent's loop
 
     def __enter__(self) -> Self:
@@ -88,6 +93,8 @@ class Store(BlockingRows):
         atexit.unregister(self.close)
         with self._opening:
             thread, self._thread, self._is_closed = self._thread, None, True
+            if self._link is not None:
+                self._link.close()
         if thread is not None and not thread.is_alive:
             self._inherited.append(thread)
         elif thread is not None:
@@ -98,7 +105,6 @@ class Store(BlockingRows):
                 thread.close()
 
     ready = _blocking(neumann.Store.ready)
-    delete = _blocking(neumann.Store.delete)
     tables = _blocking(neumann.Store.tables)
     query = _blocking(neumann.Store.query)
     snapshot = _blocking(neumann.Store.snapshot)
@@ -111,13 +117,17 @@ class Store(BlockingRows):
         """See neumann.Store.status. As a client's first call, it does not wait for a leader."""
         with self._opening:
             if self._thread is None and not self._is_closed and type(self._store) is Client:
-                self._thread = LoopThread("neumann.sync")
+                self._use(LoopThread("neumann.sync"))
                 atexit.register(self.close)
         return self._run(self._store.status())
 
     def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
         """The row, or None. Linearizable unless `stale`."""
-        self._running_thread()
+        if (link := self._link) is not None and type(table) is type(key) is str and not self._is_closed:
+            cached = link.client._row_cache().find(table, key, stale)
+            if cached is not MISS:  # a coroutine would double the cost of a hit
+                return Row(table, key, command.unpack_value(cached[0]), *cached[1:]) if cached else None
+        rows, run = self._rows()
         if self._in_process is not None:  # a switch of threads costs many times the read
             table, key = arguments.text("table", table), arguments.text("key", key)
             version = self._in_process._read_in_thread(table, key)
@@ -125,7 +135,7 @@ class Store(BlockingRows):
                 return None
             if isinstance(version, tuple):
                 return Row(table, key, command.unpack_value(version[0] or b""), version[1], version[2])
-        return self._run(self._store.get(table, key, stale=stale))
+        return run(rows.get(table, key, stale=stale))
 
     def put(
         self,
@@ -146,11 +156,15 @@ class Store(BlockingRows):
                 return index_of(*thread.call(self._in_process._submit, raw, is_alone))
             except NotLeader:  # nothing was written
                 pass
-        return thread.run(
-            self._store.put(
-                table, key, value, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
-            )
+        rows, run = self._rows()
+        return run(
+            rows.put(table, key, value, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in)
         )
+
+    def delete(self, table: str, key: str, *, if_revision: int | None = None) -> int:
+        """Remove a row; returns the index of the delete."""
+        rows, run = self._rows()
+        return run(rows.delete(table, key, if_revision=if_revision))
 
     # The application's generators and callbacks run in the caller's thread. In the store's thread they would
     # stall all other callers, and the renewal of their locks.
@@ -158,7 +172,8 @@ class Store(BlockingRows):
     def batch(self, operations: Iterable[Operation]) -> int:
         """Write all operations at one index, or none of them."""
         operations = arguments.items("operations", operations)
-        return self._run(self._store.batch(operations))
+        rows, run = self._rows()
+        return run(rows.batch(operations))
 
     def delete_all(
         self, table: str, *, prefix: str = "", progress: Callable[[int], None] | None = None
@@ -181,6 +196,12 @@ class Store(BlockingRows):
             raise
         return thread.run(work, self._caller)
 
+    def _rows(self) -> tuple[Rows, Runner]:
+        self._running_thread()
+        if (link := self._link) is None:
+            return self._store, self._run
+        return BlockingClient(link, self._run), finish
+
     def _running_thread(self) -> LoopThread:
         """The store's thread. The first call opens the store, and a forked child starts its own thread."""
         if (thread := self._thread) is not None and thread.is_alive:
@@ -189,12 +210,18 @@ class Store(BlockingRows):
             if self._is_closed:
                 raise _not_open()
             if self._thread is None:
-                self._thread = self._open()
-            elif not self._thread.is_alive:
-                self._inherited.append(self._thread)
-                self._in_process = None
-                self._thread, self._updating = LoopThread("neumann.sync"), Turns()
-            return self._thread
+                return self._use(self._open())
+            if self._thread.is_alive:
+                return self._thread
+            self._inherited.append(self._thread)
+            self._in_process, self._updating = None, Turns()
+            return self._use(LoopThread("neumann.sync"))
+
+    def _use(self, thread: LoopThread) -> LoopThread:
+        if isinstance(self._store, Client) and can_block():
+            self._link = BlockingLink(self._store, thread)
+        self._thread = thread
+        return thread
 
     def _open(self) -> LoopThread:
         thread = LoopThread("neumann.sync")
@@ -246,6 +273,7 @@ class _Handle(Store):
             sharing.close_unreferenced()
         if (thread := self._owner._running_thread()) is not self._thread:
             self._in_process, self._updating = self._owner._in_process, self._owner._updating
+            self._link = self._owner._link
             self._open_store.files = self._open_store.files or sharing.file_ids(self._open_store.directory[1])
             self._thread = thread
         return thread
@@ -270,6 +298,7 @@ def open(
     restore_if_missing: bool = False,
     wait_s: float = 30.0,
     timeout_s: float = neumann._TIMEOUT_S,
+    row_cache_bytes: int = neumann._ROW_CACHE_BYTES,
     **settings: object,
 ) -> Store:
     """The store in the directory `path`; see neumann.open.
@@ -289,6 +318,7 @@ def open(
         restore_if_missing=restore_if_missing,
         wait_s=wait_s,
         timeout_s=timeout_s,
+        row_cache_bytes=row_cache_bytes,
         **settings,
     )
     handle = _Handle(opened)

@@ -8,15 +8,16 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from neumann.client.arguments import items
+from neumann.client.blocking_client import Runner
 from neumann.client.blocking_queue import SyncQueue
 from neumann.client.blocking_transaction import BlockingTransactions
 from neumann.client.locks import Held, Lock
 from neumann.client.models import M
-from neumann.client.rows import Row, Update
+from neumann.client.rows import Row, Rows, Update
 from neumann.client.store import Store
 from neumann.client.tables import SyncTable
 from neumann.client.watch import Change
-from neumann.env.loop_thread import LoopThread, Turns
+from neumann.env.loop_thread import Turns
 from neumann.errors import ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
@@ -45,12 +46,12 @@ class BlockingRows(BlockingTransactions):
         self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
     ) -> Any:
         """See neumann.Store.update. `function` runs in the calling thread."""
-        update = Update(self._store, table, key, keep_expiry)
-        self._running_thread()  # after a fork, this drops the turns of the parent's threads
+        rows, run = self._rows()  # after a fork, this drops the turns of the parent's threads
+        update = Update(rows, table, key, keep_expiry)
         with self._updating.turn(f"{update.table}/{update.key}"):
             while True:
-                value = function(self._run(update.read()))
-                if self._run(update.write(value)):
+                value = function(run(update.read()))
+                if run(update.write(value)):
                     return value
 
     def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
@@ -70,7 +71,8 @@ class BlockingRows(BlockingTransactions):
         stale: bool = False,
     ) -> Iterator[Row]:
         """Rows in key order. See neumann.Store.scan."""
-        rows = self._store.scan(
+        store, run = self._rows()
+        rows = store.scan(
             table,
             start=start,
             stop=stop,
@@ -80,8 +82,10 @@ class BlockingRows(BlockingTransactions):
             reverse=reverse,
             stale=stale,
         )
-        while taken := self._run(_take(rows)):
+        while taken := run(_take(rows)):
             yield from taken
+            if len(taken) < _ROWS_A_TURN:
+                return
 
     def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
@@ -131,7 +135,8 @@ class BlockingRows(BlockingTransactions):
         """Run a coroutine in the store's event loop and wait for it. An interrupt cancels it."""
         raise NotImplementedError
 
-    def _running_thread(self) -> LoopThread:
+    def _rows(self) -> tuple[Rows, Runner]:
+        """The row methods that are fastest for this thread, and what runs their coroutines."""
         raise NotImplementedError
 
 

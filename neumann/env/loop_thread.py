@@ -37,18 +37,18 @@ class LoopThread:
     def __init__(self, name: str) -> None:
         check_gevent(needs_threads=True, runs_node=False)
         try:
-            self._loop = new_event_loop()
+            self.loop = new_event_loop()
         except OSError as error:
             remedy = "raise the limit on open files (ulimit -n)"
             raise Unavailable(f"can't create an event loop: {error}", remedy=remedy) from error
         self._runs: set[Reply[Any]] = set()
         self.calls: set[Reply[Any]] = set()
         """The replies that threads wait for in `call`; read only."""
-        self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
+        self._thread = threading.Thread(target=self.loop.run_forever, name=name, daemon=True)
         try:
             start_thread(self._thread)
         except Unavailable:
-            self._loop.close()
+            self.loop.close()
             raise
 
     @property
@@ -56,10 +56,15 @@ class LoopThread:
         """Whether the thread runs. It does not in a forked child, and its loop must not be touched there."""
         return self._thread.is_alive()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is that thread."""
+        return threading.get_ident() == self._thread.ident
+
     def run(self, work: Coroutine[Any, Any, _T], caller: Caller | None = None) -> _T:
         """Run the coroutine and return its result. If the waiting thread is interrupted, it is cancelled."""
         reply = _TaskReply(work, caller)
-        self._wait(self._runs, reply, reply.start, self._loop)
+        self._wait(self._runs, reply, reply.start, self.loop)
         return reply.result()
 
     def call(self, start: Callable[..., None], *arguments: object) -> Any:
@@ -72,7 +77,7 @@ class LoopThread:
     def _wait(
         self, waiting: set[Reply[Any]], reply: Reply[Any], start: Callable[..., None], *arguments: object
     ) -> None:
-        if threading.get_ident() == self._thread.ident:  # it would wait for itself
+        if self.is_current:  # it would wait for itself
             reply.abandon()
             raise BadInput(
                 "the sync store can't be called from its own thread",
@@ -80,11 +85,11 @@ class LoopThread:
             )
         waiting.add(reply)
         try:
-            self._loop.call_soon_threadsafe(start, *arguments)
+            self.loop.call_soon_threadsafe(start, *arguments)
             reply.wait()
         except BaseException:
-            if not self._loop.is_closed():
-                self._loop.call_soon_threadsafe(reply.cancel)
+            if not self.loop.is_closed():
+                self.loop.call_soon_threadsafe(reply.cancel)
                 raise
             reply.abandon()
             raise _closed() from None
@@ -102,14 +107,14 @@ class LoopThread:
         caller.is_dismissed = True
         if self.is_alive:
             with contextlib.suppress(RuntimeError):  # it was closed meanwhile, which fails them too
-                self._loop.call_soon_threadsafe(cancel)
+                self.loop.call_soon_threadsafe(cancel)
 
     def close(self) -> None:
         """End the loop and its thread. Calls that other threads still wait for fail."""
         self.run(_cancel_other_tasks())
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
-        self._loop.close()
+        self.loop.close()
         for reply in self._runs | self.calls:
             if not reply.done():
                 reply.abandon()

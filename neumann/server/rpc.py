@@ -443,7 +443,10 @@ class _Connection(asyncio.Protocol):
             raise Forbidden(f"{method} of {params[:1]!r:.80} came with the certificate of {self._name}")
         match method, params:
             case "hello", (int() as version, _, cluster_id, timeline):
-                return _hello(self._node, version, cluster_id, timeline)
+                hello = _hello(self._node, version, cluster_id, timeline)
+                # A sync client's optional second connection must not lock out other clients.
+                has_spare = len(self._server.connections) <= self._node.config.limits.connections_max // 4
+                return hello | {"has_spare_connections": has_spare}
             case "get", (str() as table, str() as key, True):
                 return await self._node.get(table, key, stale=True)
             case "write", _:

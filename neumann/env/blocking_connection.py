@@ -1,0 +1,73 @@
+"""An RPC connection that blocks the calling thread, and has one request in flight."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import msgpack
+
+from neumann.config import split_address
+from neumann.env import local
+from neumann.errors import OutcomeUnknown
+from neumann.format import rpc
+
+_RECEIVE_BYTES = 64 * 1024
+_NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+def can_block() -> bool:
+    """False with gevent's or eventlet's sockets, which would run other greenlets in the middle of a call."""
+    return socket.socket.__module__ == "socket"
+
+
+class BlockingConnection:
+    """It closes with its last reference. Only `interrupt` may be called while another thread is in `call`."""
+
+    def __init__(self, address: str, context: ssl.SSLContext | None, timeout_s: float) -> None:
+        """Connect, or raise OSError. `timeout_s` limits each wait for the server."""
+        self._flags = _NO_SIGPIPE
+        if local.is_address(address):
+            self._socket = local.connect(address.removeprefix(local.SCHEME))
+            self._socket.settimeout(timeout_s)
+        else:
+            host, port = split_address(address)
+            self._socket = socket.create_connection((host, port), timeout_s)
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if context is not None:
+                self._socket, self._flags = context.wrap_socket(self._socket, server_hostname=host), 0
+        weakref.finalize(self, self._socket.close)
+        self._unpacker, self._pack = rpc.new_unpacker(), msgpack.Packer().pack
+        self._last_id = 0
+        self.is_usable = True
+        """False after a call that ended without its response, for example by Ctrl-C."""
+
+    def call(self, method: str, params: Sequence[object]) -> Any:
+        """Return the result, or raise the server's error. OutcomeUnknown if there is no response."""
+        self._last_id = call_id = self._last_id + 1
+        request = self._pack((rpc.REQUEST, call_id, method, params))
+        self.is_usable = False
+        try:
+            self._socket.sendall(request, self._flags)
+            while (response := next(self._unpacker, None)) is None:
+                if not (data := self._socket.recv(_RECEIVE_BYTES)):
+                    raise ConnectionResetError("the server closed the connection")
+                self._unpacker.feed(data)
+            _, response_id, error, result = response
+            if response_id != call_id:
+                raise ValueError("it responded to another request")
+        except (OSError, ValueError, TypeError, msgpack.UnpackException) as cause:
+            raise OutcomeUnknown(f"no response to {method}: {cause}") from None
+        self.is_usable = True
+        if error is not None:
+            raise rpc.error_from_wire(error)
+        return result
+
+    def interrupt(self) -> None:
+        """End the call in flight, and all later ones."""
+        with contextlib.suppress(OSError):  # it is closed already
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket's would switch to plain text

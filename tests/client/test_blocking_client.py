@@ -1,0 +1,213 @@
+"""The sync client's blocking path, against a real node behind a proxy that loses or delays responses."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import pytest
+
+import neumann.sync
+from neumann.config import split_address
+from neumann.env.loop_thread import LoopThread
+from neumann.errors import ConditionFailed, OutcomeUnknown, Unavailable
+from neumann.format import command
+from neumann.format.limits import SESSIONS_MAX
+from neumann.sync import Check, Put
+from tests.support.apps import App, until
+from tests.support.cluster import Cluster
+
+
+class Proxy:
+    """`next_response` is called in place of passing on the next response: it returns whether to close the
+    connection. While `is_silent`, all responses are lost."""
+
+    def __init__(self, target):
+        self.next_response, self.is_silent, self.lost = None, False, threading.Event()
+        self._target, self._thread = split_address(target), LoopThread("proxy")
+        self._server = self._thread.run(asyncio.start_server(self._serve, "127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+
+    def close(self):
+        self._thread.loop.call_soon_threadsafe(self._server.close)
+        self._thread.close()
+
+    async def _serve(self, from_client, to_client):
+        from_node, to_node = await asyncio.open_connection(*self._target)
+        requests = asyncio.create_task(self._pass_requests(from_client, to_node))
+        try:
+            with suppress(OSError, asyncio.CancelledError):
+                while data := await from_node.read(65536):
+                    action, self.next_response = self.next_response, None
+                    if action and action():
+                        break
+                    if self.is_silent:
+                        self.lost.set()
+                    else:
+                        to_client.write(data)
+        finally:
+            requests.cancel()
+            to_node.transport.abort()
+            to_client.transport.abort()
+
+    async def _pass_requests(self, reader, writer):
+        with suppress(OSError):
+            while data := await reader.read(65536):
+                writer.write(data)
+        writer.close()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("node"), ids=("n1",), is_closed=False) as cluster:
+        cluster.start("--bootstrap")
+        yield cluster.contact
+
+
+@pytest.fixture
+def proxy(node):
+    proxy = Proxy(node)
+    yield proxy
+    proxy.close()
+
+
+@contextmanager
+def connected(address, **options):
+    """A client that has its blocking connection and session."""
+    with neumann.sync.connect(address, **{"timeout_s": 60, **options}) as db:
+        db.put("t", "warm", 0, expires_in=600)
+        assert db._link.session
+        yield db
+
+
+def use_rows_without_the_loop(db, monkeypatch):
+    db.put("rows", "warm", 0, expires_in=600)
+    monkeypatch.setattr(db._running_thread(), "run", None)
+    revision = db.put("rows", "a", [1], if_absent=True)
+    assert db.update("rows", "a", lambda value: [*value, 2]) == [1, 2]
+    with pytest.raises(ConditionFailed) as failed:
+        db.delete("rows", "a", if_revision=revision)
+    assert failed.value.detail["key"] == "a"
+    db.batch([Put("rows", "b", 3, expires_in=600), Check("rows", "c", if_absent=True)])
+    db.delete("rows", "warm")
+    assert [(row.key, row.value) for row in db.scan("rows")] == [("a", [1, 2]), ("b", 3)]
+    assert (db.get("rows", "b").value, db.get("rows", "c", stale=True)) == (3, None)
+    monkeypatch.undo()
+
+
+def test_row_calls_of_a_shared_store_need_no_other_thread(tmp_path, monkeypatch):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
+        use_rows_without_the_loop(db, monkeypatch)
+
+
+def test_row_calls_over_tls_need_no_other_thread(tmp_path, monkeypatch):
+    with Cluster(tmp_path, ids=("n1",), is_closed=True) as cluster:
+        cluster.start("--bootstrap")
+        with neumann.sync.connect(cluster.contact, timeout_s=60, **cluster.access) as db:
+            use_rows_without_the_loop(db, monkeypatch)
+
+
+def test_a_write_whose_response_is_lost_is_applied_once(proxy):
+    with connected(proxy.address) as db:
+        before = db.index()
+        proxy.next_response = lambda: True
+        revision = db.put("t", "once", 1, if_absent=True)
+        assert proxy.next_response is None
+        assert revision == before + 1 == db.get("t", "once").revision
+        assert db.put("t", "once", 2, if_revision=revision) > revision
+
+
+def test_a_read_whose_response_is_lost_is_repeated(proxy):
+    with connected(proxy.address) as db:
+        proxy.next_response = lambda: True
+        assert db.get("t", "warm").value == 0 and proxy.next_response is None
+
+
+def test_a_write_without_any_response_has_an_unknown_outcome(proxy, node):
+    with connected(proxy.address) as db, connected(node) as other:
+        db._store._timeout_s, proxy.is_silent = 1.0, True
+        with pytest.raises(OutcomeUnknown):
+            db.put("t", "silent", 1)
+        until(lambda: other.get("t", "silent"), "the write is applied")
+        with pytest.raises(Unavailable):
+            db.get("t", "silent")
+
+
+def test_closing_the_store_ends_a_write_with_an_unknown_outcome(proxy, monkeypatch):
+    monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 600)
+    with connected(proxy.address, timeout_s=1200) as db, ThreadPoolExecutor(1) as pool:
+        proxy.is_silent = True
+        writing = pool.submit(db.put, "t", "closed", 1)
+        assert proxy.lost.wait(60)
+        db.close()
+        assert type(writing.exception(60)) is OutcomeUnknown
+
+
+def test_after_ctrl_c_no_call_gets_the_response_of_another(proxy):
+    interrupted = threading.Event()
+
+    def interrupt():
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        return not interrupted.wait(60)
+
+    with connected(proxy.address) as db:
+        proxy.next_response = interrupt
+        with pytest.raises(KeyboardInterrupt):
+            db.put("t", "interrupted", 1)
+        interrupted.set()
+        revision = db.put("t", "interrupted", 2)
+        assert db.get("t", "interrupted")[2:4] == (2, revision)
+
+
+def test_an_expired_session_is_replaced(node):
+    async def evict():
+        async with neumann.connect(node, timeout_s=60) as other:
+            await asyncio.gather(
+                *(other._call("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
+            )
+
+    with connected(node) as db:
+        session = db._link.session
+        asyncio.run(evict())
+        assert db.put("t", "expired", 1, if_absent=True) == db.get("t", "expired").revision
+        assert db._link.session > session
+
+
+def test_threads_share_a_store_without_losing_an_update(node):
+    with connected(node) as db, ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda n: db.update("threads", f"{n % 5}", lambda count: (count or 0) + 1), range(200)))
+        assert [row.value for row in db.scan("threads")] == [40] * 5
+
+
+def test_parent_and_child_of_a_fork_do_not_share_a_session(tmp_path):
+    before = """
+import os
+def write_beside_a_child():
+    db.put("t", "before", 0)
+    child = os.fork()
+    for number in range(50):
+        db.put("t", f"{bool(child)}{number}", number, if_absent=True)
+    return os.waitpid(child, 0)[1] if child else os._exit(0)
+"""
+    with App(tmp_path, before=before, shared=True, timeout_s=60) as app:
+        assert app.opened()("write_beside_a_child()") == 0
+        assert app("len(list(db.scan('t')))") == 101
+        app("db.close()")
+
+
+def test_second_connections_do_not_lock_out_other_clients(tmp_path):
+    with Cluster(
+        tmp_path, ids=("n1",), sections={"limits": {"connections_max": 8}}, is_closed=False
+    ) as cluster:
+        cluster.start("--bootstrap")
+        stores = [neumann.sync.connect(cluster.contact, timeout_s=60) for _ in range(7)]
+        try:
+            for number, db in enumerate(stores):
+                db.put("t", f"{number}", number)
+            assert [db.get("t", "6").value for db in stores] == [6] * 7
+        finally:
+            for db in stores:
+                db.close()

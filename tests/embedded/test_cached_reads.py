@@ -1,0 +1,70 @@
+"""A shared store's cache of rows, with real node processes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import contextmanager
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.client.row_cache import MISS
+from neumann.errors import BadInput, ConfigError, Unavailable
+from tests.support.apps import App, node_pid, until
+
+
+def is_cached(db, key):
+    db.get("t", key)
+    return db._store._row_cache().find("t", key, False) is not MISS
+
+
+@contextmanager
+def suspended(data):
+    os.kill(pid := node_pid(data), signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
+        db.put("t", "a", [1])
+        until(lambda: is_cached(db, "a") and is_cached(db, "absent"), "the rows are cached")
+        with suspended(tmp_path):
+            db.get("t", "a").value.append(2)
+            assert (db.get("t", "a").value, db.get("t", "absent")) == ([1], None)
+        with pytest.raises(BadInput):
+            db.get("t", 1)
+    with pytest.raises(Unavailable):
+        db.get("t", "a")
+
+
+def test_the_write_of_another_process_is_seen_by_the_next_read(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db, App(tmp_path, shared=True) as other:
+        other.opened()
+        for write, value in [("put('t', 'a', 1)", 1), ("increment('t', 'a')", 2), ("delete('t', 'a')", None)]:
+            until(lambda: is_cached(db, "a"), "the row is cached")
+            other(f"db.{write}")
+            assert getattr(db.get("t", "a"), "value", None) == value
+        other("db.close()")
+
+
+def test_the_cache_can_be_turned_off(tmp_path):
+    with pytest.raises(ConfigError):
+        neumann.open(tmp_path, shared=True, row_cache_bytes=-1)
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60, row_cache_bytes=0) as db:
+        assert not any(is_cached(db, "a") for _ in range(20))
+
+
+async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
+    async with neumann.open(tmp_path, shared=True, timeout_s=60) as db:
+        while db._row_cache().find("t", "flag", False) is MISS:
+            await db.get("t", "flag")
+        writer = asyncio.create_task(db.put("t", "flag", 1))
+        while await db.get("t", "flag") is None:
+            pass
+        await writer
