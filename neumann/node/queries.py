@@ -1,14 +1,16 @@
 """Reads of this node's own rows: scans, lists of tables, exact counts, the content digest, and SQL.
 
 Each read sees all rows at one index, because it uses one immutable view of the store. A linearizable read
-waits for a barrier first. Rows are read in I/O threads, so the event loop continues.
+waits for a barrier first. Rows from the disk are read in I/O threads, so the event loop continues.
 Scans, counts and SQL statements use separate ones, so a short read never queues behind a long one.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple, TypeVar
 
@@ -100,7 +102,7 @@ class Scans:
                 bool() as stale,
             ):
                 page = await self.page(table, low, high, prefix, limit, backwards, stale)
-                return [[list(row) for row in page.rows], page.cursor]
+                return [page.rows, page.cursor]
         raise BadInput("the params of scan are table, start, stop, prefix, limit, reverse and stale")
 
     async def page(
@@ -112,12 +114,16 @@ class Scans:
         if not 0 < limit <= _LIMIT_MAX:
             raise BadInput(f"limit {limit}", remedy=f"1 to {_LIMIT_MAX}; use the cursor for more")
         low, high = scan_range(table, start, stop, prefix)
-        view = await self._view(stale)
-        rows = await self._read(
-            self._io_thread, lambda: view.scan(low, high, limit + 1, reverse, _PAGE_BYTES)
-        )
-        count = min(limit, _fitting(rows))
-        page = [(split_row_key(row)[1], v[0], v[1], v[2]) for row, v in rows[:count]]
+        scan = low, high, limit + 1, reverse, _PAGE_BYTES
+        if not stale:
+            await self._reads.barrier()
+        await asyncio.sleep(0)  # nothing else may suspend, and a caller in a loop must not starve the node
+        store = self._reads.replica().store
+        rows: Any = store.peek_scan(*scan)
+        if rows is None:
+            rows = await self._read(self._io_thread, partial(store.view().scan, *scan))
+        count, key_start = min(limit, _fitting(rows)), len(table) + len(SEPARATOR)
+        page = [(row[key_start:], v[0], v[1], v[2]) for row, v in rows[:count]]
         cursor = ""
         if len(rows) > count:
             cursor = page[-1][0] if reverse else split_row_key(rows[count][0])[1]
@@ -180,8 +186,8 @@ class Scans:
 
 def _fitting(rows: list[tuple[str, Version]]) -> int:
     """How many rows fit in one page. The first one always does."""
-    ends = accumulate(len(version[0] or b"") for _, version in rows)
-    return max(1, sum(end <= _PAGE_BYTES for end in ends))
+    ends = accumulate([len(version[0] or b"") for _, version in rows])
+    return max(1, bisect_right(list(ends), _PAGE_BYTES))
 
 
 class Queries:

@@ -26,7 +26,7 @@ from neumann.format.table import Version, fingerprint_of
 from neumann.store.cache import BlockCache, RowCache
 from neumann.store.deleted import DeletedRanges
 from neumann.store.memtable import FrozenMemtable, Memtable
-from neumann.store.table_reader import COLD, PeekResult, Table
+from neumann.store.table_reader import COLD, NotCached, PeekResult, Table
 from neumann.store.view import Skipping, View
 
 
@@ -151,9 +151,22 @@ class LsmTree:
 
         It copies the active memtable: some 50 us for 10,000 rows.
         """
+        return self._view(self.active.rows.copy())
+
+    def peek_scan(
+        self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int
+    ) -> list[tuple[str, Version]] | None:
+        """`view().scan(...)`, or None if that needs the disk. Only for the event loop: there, the memtable
+        cannot change during the scan, so it needs no copy."""
+        try:
+            return self._view(self.active.rows).scan(start, stop, limit, reverse, bytes_enough, False)
+        except NotCached:
+            return None
+
+    def _view(self, newest: dict[str, Version]) -> View:
         active, frozen, tables = self._levels
         skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
-        return View(active.rows.copy(), frozen, tables, skipping, active.order)
+        return View(newest, frozen, tables, skipping, active.order)
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""

@@ -48,10 +48,16 @@ PeekResult = Version | None | Literal[Cold.COLD]
 
 class Reading(NamedTuple):
     """How a scan reads a table file: its first `cached_blocks` singly and through the cache, as a get does,
-    and the others `blocks_per_read` at a time, without displacing anything in the cache."""
+    and the others `blocks_per_read` at a time, without displacing anything in the cache. Unless it
+    `may_block`, it raises NotCached instead of reading the disk."""
 
     blocks_per_read: int
     cached_blocks: int = 0
+    may_block: bool = True
+
+
+class NotCached(Exception):
+    """A scan that must not block needs a block from the disk."""
 
 
 class Table:
@@ -122,6 +128,7 @@ class Table:
         reverse: bool = False,
         blocks_per_read: int = 1,
         cached_blocks: int = 0,
+        may_block: bool = True,
     ) -> Iterator[Columns]:
         """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
         runs themselves descend. See Reading for the other arguments."""
@@ -137,7 +144,11 @@ class Table:
             high = number = min(low + (1 if is_cached else blocks_per_read), end)
             if reverse:
                 low, high = first + end - high, first + end - low
-            rows = self._cached_run(low) if is_cached else self._run(low, high)
+            rows = self._cache.block((self._digest, low)) if is_cached else None
+            if rows is None:
+                if not may_block:
+                    raise NotCached
+                rows = self._run_for_cache(low) if is_cached else self._run(low, high)
             first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
             end_row = len(rows.keys)
             if stop is not None and rows.keys[-1] >= stop:
@@ -228,12 +239,10 @@ class Table:
             error.detail = {"path": self.path, "offset": offset}
             raise
 
-    def _cached_run(self, number: int) -> Columns:
-        block = self._digest, number
-        if (rows := self._cache.block(block)) is None:
-            content, rows = self._decode(self._stored(number, number + 1), number)
-            if self._cache.note_read(block, len(content)):
-                self._cache.put_rows(block, rows, len(content))
+    def _run_for_cache(self, number: int) -> Columns:
+        content, rows = self._decode(self._stored(number, number + 1), number)
+        if self._cache.note_read(block := (self._digest, number), len(content)):
+            self._cache.put_rows(block, rows, len(content))
         return rows
 
     def _run(self, low: int, high: int) -> Columns:

@@ -80,16 +80,18 @@ class View:
         limit: int | None = None,
         reverse: bool = False,
         bytes_enough: int | None = None,
+        may_block: bool = True,
     ) -> list[tuple[str, Version]]:
         """Live rows of [start, stop), at most `limit`, in ascending order, or in reverse from the other end.
 
         It ends early once it has at least two rows whose values together exceed `bytes_enough`.
+        NotCached if it needs the disk and `may_block` is false.
         """
         assert limit is None or limit >= 0
         value_bytes = 0
         blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
         page: list[tuple[str, Version]] = []
-        for run in self._runs(start, stop, reverse, Reading(blocks_per_read, _CACHED_BLOCKS)):
+        for run in self._runs(start, stop, reverse, Reading(blocks_per_read, _CACHED_BLOCKS, may_block)):
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = zip(run.keys, versions, strict=True)
             wanted = None if limit is None else limit - len(page)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from pathlib import Path
 
 import pytest
@@ -65,3 +67,12 @@ async def test_a_prefix_has_all_keys_that_begin_with_it(tmp_path: Path, reverse:
             page = await node.scan("t", prefix=prefix, reverse=reverse)
             wanted = sorted((key for key in keys if key.startswith(prefix)), reverse=reverse)
             assert [row[0] for row in page.rows] == wanted
+
+
+@pytest.mark.parametrize("stale", [False, True])
+async def test_polling_with_scans_lets_other_tasks_run(tmp_path: Path, stale: bool) -> None:
+    async with one_node(config_of(tmp_path)) as node, asyncio.TaskGroup() as group:
+        group.create_task(node.write(put("a")))
+        deadline = time.monotonic() + 30
+        while not (await node.scan("t", stale=stale)).rows:
+            assert time.monotonic() < deadline

@@ -115,7 +115,10 @@ def test_only_the_start_of_a_repeated_scan_is_cached(tmp_path: Path) -> None:
     rows = {f"t\0{number:03}": version(number) for number in range(200)}
     flush(tmp_path, store, 500, rows)
     assert store.view().scan() == in_order(rows) and store.cache.size_bytes == 0
+    assert store.peek_scan("", "u", 5, False, 1 << 20) is None
     assert store.view().scan() == in_order(rows) and 0 < store.cache.size_bytes < 10_000
     for file in tmp_path.iterdir():
         file.write_bytes(b"")
     assert store.view().scan(limit=5) == in_order(rows)[:5]
+    assert store.peek_scan("", "u", 5, False, 1 << 20) == in_order(rows)[:5]
+    assert store.peek_scan("", "u", 100, False, 1 << 20) is None

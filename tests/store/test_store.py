@@ -44,6 +44,10 @@ def check_reads(store: LsmTree, view: View, model: Rows, rng: random.Random) -> 
             limit = rng.choice([None, 0, 1, 5, 2000])
             assert view.scan(start, stop, limit) == expected_rows[:limit]
             assert view.scan(start, stop, limit, reverse=True) == expected_rows[::-1][:limit]
+            if stop is not None and limit is not None:
+                for reverse in (False, True):
+                    peeked = store.peek_scan(start, stop, limit, reverse, 1 << 20)
+                    assert peeked in (None, view.scan(start, stop, limit, reverse))
             assert view.count(start, stop) == len(expected_rows)
 
 
