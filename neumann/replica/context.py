@@ -119,9 +119,9 @@ class Context(ABC):
 
     def address_of(self, node_id: str) -> str:
         """The address of that node, or "". It comes from the replicated configuration. A follower far behind
-        may lack the entry that added the leader, so `peers` of the config file is the fallback."""
+        may lack the entry that gave the leader its address, so `peers` of the config file is the fallback."""
         known = self.raft.configuration.member(node_id)
-        return known.address if known is not None else self.config.node.peers.get(node_id, "")
+        return (known.address if known else "") or self.config.node.peers.get(node_id, "")
 
     @property
     def leader_elsewhere(self) -> str:

@@ -92,3 +92,18 @@ async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
         assert await at_once(writers[0]) == (0, 1)
     finally:
         await node.stop()
+
+
+async def test_peers_give_the_address_of_a_member_that_had_no_port(tmp_path):
+    """Bug: a node that joined from a snapshot of the time without a port could not fetch a later one."""
+    config = config_of(tmp_path)
+    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    node = await Node.start(config, real_env(), bootstrap=True)
+    try:
+        await until(lambda: leads(node), "it leads")
+        replica = node.replica
+        replica.config = replace(config, node=replace(config.node, peers={"n1": "127.0.0.1:1"}))
+        assert replica.raft.configuration.member("n1").address == ""
+        assert replica.address_of("n1") == "127.0.0.1:1"
+    finally:
+        await node.stop()
