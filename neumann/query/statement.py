@@ -354,7 +354,10 @@ class _Database:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
         scratch = self._scratch_database if self._may_index else None
-        table = VirtualTable(self.view, name, fields, self.sql, self._check, self._operators, scratch)
+        version = _engine().SQLITE_VERSION_NUMBER
+        table = VirtualTable(
+            self.view, name, fields, self.sql, self._check, self._operators, scratch, version
+        )
         self._virtual.append(table)
         return table.declaration, table
 

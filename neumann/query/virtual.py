@@ -73,6 +73,7 @@ class VirtualTable:
         check: Interrupt,
         operators: Mapping[int, str],
         scratch: Callable[[], apsw.Connection] | None,
+        sqlite_version: int,
     ) -> None:
         self.view = view
         self.name = name
@@ -95,7 +96,10 @@ class VirtualTable:
         """How the statement spells each field that SQL can't take for another one."""
         self.may_skip = all(len(words) < 2 for words in self.spellings)
         """Whether a Prefilter may skip rows. Otherwise any row may raise SameName, which changes columns."""
-        self._takes_lists = sum(word == "select" for word, _ in words_of(sql)) == 1
+        words = Counter(word for word, _ in words_of(sql) if word in ("select", "collate", "or"))
+        self._takes_in = not (words["collate"] and words["or"]) or sqlite_version >= 3_053_002
+        """Earlier versions offer `a = 'x' COLLATE NOCASE OR a = 'y'` as an IN without that collation."""
+        self._takes_lists = words["select"] == 1
         """Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one."""
 
     @property
@@ -118,6 +122,8 @@ class VirtualTable:
         for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
             if operator := self._operators.get(info.get_aConstraint_op(number)):
                 operator = "in" if info.get_aConstraintUsage_in(number) else operator
+                if operator == "in" and not self._takes_in:
+                    continue
                 collation = info.get_aConstraint_collation(number).upper()
                 one = _Constraint(info.get_aConstraint_iColumn(number), operator, collation)
                 if one.is_on_key or one.is_equality:

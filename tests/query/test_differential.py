@@ -364,3 +364,17 @@ def test_filters_on_text(tmp_path, seed):
         assert repr(rows_of(view, sql, params)) == repr(expected), (sql, params)
         nonempty += bool(expected)
     assert nonempty > 100
+
+
+@pytest.mark.parametrize("column", ["x.a", "x.key"])
+def test_collations_in_the_sides_of_or(tmp_path, column):
+    """Older versions of SQLite turn such an OR into an IN with one collation."""
+    view, peer = both(random.Random(3), tmp_path, indexed=False)
+    for where in (
+        "{0} = 'AB' COLLATE NOCASE OR {0} = 'Z' COLLATE NOCASE",
+        "{0} COLLATE NOCASE = 'AB' OR {0} = 'z'",
+        "'a  ' COLLATE RTRIM = {0} OR 'AB' COLLATE NOCASE = {0}",
+        "{0} COLLATE NOCASE = y.a OR {0} = y.b",
+    ):
+        sql = f"SELECT y.key, x.key FROM other y LEFT JOIN cities x ON {where.format(column)} ORDER BY 1, 2"
+        assert rows_of(view, sql) == list(peer.execute(sql)), sql
