@@ -26,7 +26,7 @@ from neumann.format.table import Version, fingerprint_of
 from neumann.store.cache import BlockCache, RowCache
 from neumann.store.deleted import DeletedRanges
 from neumann.store.memtable import FrozenMemtable, Memtable
-from neumann.store.table_reader import COLD, NotCached, PeekResult, Table
+from neumann.store.table_reader import COLD, PeekResult, Table, WouldBlock
 from neumann.store.view import Skipping, View
 
 
@@ -156,11 +156,13 @@ class LsmTree:
     def peek_scan(
         self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int
     ) -> list[tuple[str, Version]] | None:
-        """`view().scan(...)`, or None if that needs the disk. Only for the event loop: there, the memtable
-        cannot change during the scan, so it needs no copy."""
+        """`view().scan(...)`, or None if that needs the disk or much time. Only for the event loop: there,
+        the memtable cannot change during the scan, so it needs no copy."""
+        if self._levels.frozen:  # each may still have to be decoded and sorted
+            return None
         try:
             return self._view(self.active.rows).scan(start, stop, limit, reverse, bytes_enough, False)
-        except NotCached:
+        except WouldBlock:
             return None
 
     def _view(self, newest: dict[str, Version]) -> View:

@@ -49,15 +49,15 @@ PeekResult = Version | None | Literal[Cold.COLD]
 class Reading(NamedTuple):
     """How a scan reads a table file: its first `cached_blocks` singly and through the cache, as a get does,
     and the others `blocks_per_read` at a time, without displacing anything in the cache. Unless it
-    `may_block`, it raises NotCached instead of reading the disk."""
+    `may_block`, it raises WouldBlock instead of reading the disk."""
 
     blocks_per_read: int
     cached_blocks: int = 0
     may_block: bool = True
 
 
-class NotCached(Exception):
-    """A scan that must not block needs a block from the disk."""
+class WouldBlock(Exception):
+    """A scan that must not block needs a block from the disk, or would take too long."""
 
 
 class Table:
@@ -147,7 +147,7 @@ class Table:
             rows = self._cache.block((self._digest, low)) if is_cached else None
             if rows is None:
                 if not may_block:
-                    raise NotCached
+                    raise WouldBlock
                 rows = self._run_for_cache(low) if is_cached else self._run(low, high)
             first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
             end_row = len(rows.keys)

@@ -17,12 +17,14 @@ from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.store.memtable import FrozenMemtable, KeyOrder
 from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
-from neumann.store.table_reader import Reading, Table
+from neumann.store.table_reader import Reading, Table, WouldBlock
 
 _SHORT_SCAN_ROWS = 1000
 """Up to this limit a scan reads single blocks; above it, as many at once as a merge."""
 _CACHED_BLOCKS = 4
 """So many blocks at the start of a scan use the cache. Many scans with a high limit have a short range."""
+_NONBLOCKING_ROWS_MAX = 4096
+"""With tombstones. So many rows take a millisecond or two."""
 
 
 class Skipping(NamedTuple):
@@ -85,7 +87,7 @@ class View:
         """Live rows of [start, stop), at most `limit`, in ascending order, or in reverse from the other end.
 
         It ends early once it has at least two rows whose values together exceed `bytes_enough`.
-        NotCached if it needs the disk and `may_block` is false.
+        Unless it `may_block`, WouldBlock if it needs the disk or passes many rows.
         """
         assert limit is None or limit >= 0
         value_bytes = 0
@@ -152,7 +154,15 @@ class View:
             parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
             sources.append(_table_runs(table, parts, reverse, reading))
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
-        return _live_runs(runs, start, stop, reverse, skipping)
+        return _live_runs(runs if reading.may_block else _bounded(runs), start, stop, reverse, skipping)
+
+
+def _bounded(runs: Iterator[Columns]) -> Iterator[Columns]:
+    rows = 0
+    for run in runs:
+        if (rows := rows + len(run.keys)) > _NONBLOCKING_ROWS_MAX:
+            raise WouldBlock
+        yield run
 
 
 def _table_runs(

@@ -122,3 +122,17 @@ def test_only_the_start_of_a_repeated_scan_is_cached(tmp_path: Path) -> None:
     assert store.view().scan(limit=5) == in_order(rows)[:5]
     assert store.peek_scan("", "u", 5, False, 1 << 20) == in_order(rows)[:5]
     assert store.peek_scan("", "u", 100, False, 1 << 20) is None
+
+
+def test_a_scan_over_many_tombstones_is_left_to_a_thread(tmp_path: Path) -> None:
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    store.active.rows.update({f"t\0{number:05}": (None, 1, 1) for number in range(10_000)})
+    store.active.rows[ROW] = version(2)
+    assert store.peek_scan("", "u", 1, False, 1 << 20) is None
+    assert store.peek_scan("", "u", 1, True, 1 << 20) == store.view().scan(limit=1) == [(ROW, version(2))]
+
+
+def test_a_scan_on_the_loop_does_not_read_a_backlog_of_memtables(tmp_path: Path) -> None:
+    store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
+    frozen = store.freeze(LogPoint(5, 1, 5), 5)
+    assert store.peek_scan("", "u", 1, False, 1 << 20) is None and not frozen.is_read
