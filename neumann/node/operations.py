@@ -489,8 +489,7 @@ def _members_after_removal(replica: Replica) -> dict[str, Any]:
 async def _change_members(replica: Replica, configuration: Configuration) -> None:
     """Propose a configuration and wait until it is committed, even if that ends this node's leadership."""
     raft = replica.raft
-    if raft.configuration_pending:
-        raise Unavailable("another membership change is in progress", remedy="try again")
+    replica.membership.check_may_change()
     term = raft.term
     index = replica.proposer.propose_now(configuration)
     replica.pump()

@@ -348,9 +348,13 @@ class Membership:
             ), "wait"
         return "", ""
 
-    async def _change(self, configuration: Configuration) -> None:
-        if self._raft.configuration_pending:
+    def check_may_change(self) -> None:
+        """Unavailable while a change is pending. The only member's new address comes before any other."""
+        if self._raft.configuration_pending or self._correct_address():
             raise Unavailable("another membership change is in progress", remedy="try again")
+
+    async def _change(self, configuration: Configuration) -> None:
+        self.check_may_change()
         await self._proposer.submit_change(configuration)
 
     # --- replacing -------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.env import io_thread
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, Unavailable
 from neumann.format.command import row_key
 from neumann.node.direct import read_now
 from neumann.node.node import Node
@@ -105,5 +105,26 @@ async def test_peers_give_the_address_of_a_member_that_had_no_port(tmp_path):
         replica.config = replace(config, node=replace(config.node, peers={"n1": "127.0.0.1:1"}))
         assert replica.raft.configuration.member("n1").address == ""
         assert replica.address_of("n1") == "127.0.0.1:1"
+    finally:
+        await node.stop()
+
+
+@pytest.mark.parametrize("how", ["announce", "member_add"])
+async def test_a_store_records_its_new_port_before_it_adds_a_member(tmp_path, how):
+    """Bug: a node that joined before the leader's next tick left it without an address for ever."""
+    config, joining = configs_of(tmp_path, 2)
+    portless = replace(config, node=replace(config.node, listen="", advertise="", peers={}))
+    await (await Node.start(portless, real_env(), bootstrap=True)).stop()
+    node = await Node.start(config, real_env(), bootstrap=True)
+    try:
+        async with asyncio.timeout(30):
+            while node.replica is None or len(node.replica.raft.configuration.members) < 2:
+                await asyncio.sleep(0)
+                with suppress(Unavailable):
+                    if leads(node) and how == "announce":
+                        await node.call("announce", ("n2", bytes(16), joining.node.advertise))
+                    elif leads(node):
+                        await node.member_add("n2", joining.node.advertise)
+        assert node.replica.raft.configuration.member("n1").address == config.node.advertise
     finally:
         await node.stop()
