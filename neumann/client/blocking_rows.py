@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from neumann.client.arguments import items
+from neumann.client.arguments import count, items
 from neumann.client.blocking_client import Runner
 from neumann.client.blocking_queue import SyncQueue
 from neumann.client.blocking_transaction import BlockingTransactions
@@ -71,21 +71,23 @@ class BlockingRows(BlockingTransactions):
         stale: bool = False,
     ) -> Iterator[Row]:
         """Rows in key order. See neumann.Store.scan."""
-        store, run = self._rows()
-        rows = store.scan(
-            table,
-            start=start,
-            stop=stop,
-            prefix=prefix,
-            after=after,
-            limit=limit,
-            reverse=reverse,
-            stale=stale,
-        )
-        while taken := run(_take(rows)):
-            yield from taken
-            if len(taken) < _ROWS_A_TURN:
+        remaining = count("limit", limit)
+        while True:  # a generator that stayed suspended would be closed by the caller's own event loop
+            store, run = self._rows()
+            rows = store.scan(
+                table,
+                start=start,
+                stop=stop,
+                prefix=prefix,
+                after=after,
+                limit=_ROWS_A_TURN if remaining is None else min(remaining, _ROWS_A_TURN),
+                reverse=reverse,
+                stale=stale,
+            )
+            yield from (taken := run(_take(rows)))
+            if len(taken) < _ROWS_A_TURN or remaining == _ROWS_A_TURN:
                 return
+            after, remaining = taken[-1].key, remaining and remaining - _ROWS_A_TURN
 
     def watch(
         self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
@@ -177,9 +179,4 @@ class SyncWatch(Iterator[Change]):
 
 
 async def _take(rows: AsyncIterator[Row]) -> list[Row]:
-    taken: list[Row] = []
-    async for row in rows:
-        taken.append(row)
-        if len(taken) == _ROWS_A_TURN:
-            break
-    return taken
+    return [row async for row in rows]
