@@ -22,6 +22,8 @@ from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
 
 T = TypeVar("T")
 WAIT_S = 30.0
+READY_ROW = "neumann", "ready"
+"""What `ready` reads. It is not cached, because that would hide a node that hangs."""
 _PAGE_ROWS = 1000
 _READS_AT_ONCE = 250
 _READY_POLL_S = 0.05
@@ -102,7 +104,7 @@ class Rows(ABC):
             async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):
                 while True:
                     try:
-                        await self._read("neumann", "ready", False)
+                        await self._read(*READY_ROW, False)
                         return
                     except Unavailable as caught:
                         error = caught

@@ -15,7 +15,7 @@ from neumann.client import Client, arguments
 from neumann.client.contact import Contact
 from neumann.client.link import Link
 from neumann.client.row_cache import MISS, NO_CACHE, RowCache
-from neumann.client.rows import WAIT_S
+from neumann.client.rows import READY_ROW, WAIT_S
 from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
 from neumann.embedded.options import NODE_ID, Options, not_open
 from neumann.env import local
@@ -123,7 +123,7 @@ class SharedStore(Client):
     async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         cache = self._row_cache()
         if (version := cache.find(table, key, stale)) is MISS:
-            keep = cache.expect(table, key, stale)
+            keep = (NO_CACHE if (table, key) == READY_ROW else cache).expect(table, key, stale)
             return keep(await super()._read(table, key, stale))
         self._hits += 1
         if not self._hits % _HITS_PER_YIELD:
