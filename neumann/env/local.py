@@ -18,6 +18,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterator
+from weakref import WeakSet
 
 from neumann.errors import ConfigError
 
@@ -29,6 +30,18 @@ SCHEME = "unix:"
 _PATH_BYTES_MAX = 103  # 107 on Linux
 _BACKLOG = 1024
 _DESCRIPTORS = "/proc/self/fd"
+
+closed_in_children: WeakSet[socket.socket] = WeakSet()
+"""A forked child closes these at once. Later their descriptors may be its own: a daemon closes them all."""
+
+
+def _close_inherited() -> None:
+    for inherited in closed_in_children:
+        inherited.close()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_inherited)
 
 
 def is_address(address: str) -> bool:

@@ -42,10 +42,10 @@ class SharedPage:
 class PageConnection(socket.socket):
     """An application's side. It closes with its last reference, so never while a thread uses it."""
 
-    words: memoryview
-
     def __init__(self, descriptor: int) -> None:
+        self.words = memoryview(b"")
         super().__init__(fileno=descriptor)
+        local.closed_in_children.add(self)
         self.setblocking(False)
         self._epoll = select.epoll() if hasattr(select, "epoll") else None  # a third of the cost of `recv`
         if self._epoll is not None:
@@ -60,6 +60,10 @@ class PageConnection(socket.socket):
         except OSError as error:
             return type(error) is BlockingIOError
         return False
+
+    def close(self) -> None:
+        self.words, self._epoll = memoryview(b""), None  # each has a descriptor
+        super().close()
 
     def __del__(self) -> None:
         self.close()
