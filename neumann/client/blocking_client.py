@@ -18,7 +18,7 @@ from neumann.client.client import ATTEMPT_S, RETRIED, Client, bytes_in
 from neumann.client.link import Link
 from neumann.client.row_cache import MISS
 from neumann.client.rows import Rows
-from neumann.env.blocking_connection import BlockingConnection
+from neumann.env.blocking_connection import BlockingConnection, is_from_signal_handler
 from neumann.env.clock import RealClock
 from neumann.env.identity import process_id
 from neumann.env.loop_thread import LoopThread
@@ -84,12 +84,14 @@ class BlockingLink:
     def release(self) -> None:
         self._in_use.release()
 
-    def call(self, method: str, params: Sequence[Any]) -> Any:
+    def call(self, method: str, params: Sequence[Any], begun_s: float) -> Any:
         """One attempt. Unavailable if the request was not sent, OutcomeUnknown if it had no response."""
+        wait_s = min(ATTEMPT_S, self.client._timeout_s / 2)
+        deadline_s = begun_s + self.client._timeout_s - wait_s  # for the start of the last wait
         if (connection := self._connection) is None or not connection.is_usable:
             self._connection, self._connect_at_s = None, _now_s() + _CONNECT_AGAIN_S
-            self._connection = connection = self._connect()
-        return connection.call(method, params)
+            self._connection = connection = self._connect(wait_s, deadline_s)
+        return connection.call(method, params, deadline_s)
 
     def close(self) -> None:
         """A call in flight ends without its response."""
@@ -97,12 +99,14 @@ class BlockingLink:
         if connection is not None and self._process == process_id():
             connection.interrupt()
 
-    def _connect(self) -> BlockingConnection:
-        cluster, timeout_s = self.client._cluster, min(ATTEMPT_S, self.client._timeout_s / 2)
+    def _connect(self, wait_s: float, deadline_s: float) -> BlockingConnection:
+        cluster = self.client._cluster
         try:
-            connection = BlockingConnection(self._link.address, cluster.credentials.context, timeout_s)
-            hello = connection.call("hello", cluster.greeting())
+            connection = BlockingConnection(self._link.address, cluster.credentials.context, wait_s)
+            hello = connection.call("hello", cluster.greeting(), deadline_s)
         except (OSError, NeumannError) as error:  # the ordinary path reports it, if it is affected too
+            if is_from_signal_handler(error):
+                raise
             raise Unavailable(f"no second connection: {error}") from None
         if not hello.get("has_spare_connections"):
             raise Unavailable("the node has no connection to spare, or is of a release before 0.4.0")
@@ -170,7 +174,7 @@ class BlockingClient(Rows):
     def _call_repeatable(self, method: str, params: Sequence[Any]) -> Any:
         link, begun_s = self._link, _now_s()
         try:
-            return link.call(method, params)
+            return link.call(method, params, begun_s)
         except NeumannError as error:
             if error.code not in RETRIED:
                 raise
@@ -182,7 +186,7 @@ class BlockingClient(Rows):
         link.serial += 1
         raw, begun_s = command.encode((*plain[:4], link.session, link.serial, plain[6])), _now_s()
         try:
-            (index, outcome), was_open = link.call("write", (raw,)), False
+            (index, outcome), was_open = link.call("write", (raw,), begun_s), False
         except NeumannError as error:
             if error.code not in RETRIED:
                 raise

@@ -384,8 +384,10 @@ class Client(Store):
         self, failed: Link | None, spent_s: float, method: str, params: Sequence[Any]
     ) -> Any:
         """Continue a repeatable request whose first attempt has failed at the node of that link."""
+        contact = self._here()
+        contact.responded_s = contact.responded_s or contact.loop.time() - spent_s
         if failed is not None:
-            self._here().leave(failed)
+            contact.leave(failed)
         return await self._call(method, params, repeatable=True, spent_s=spent_s)
 
     async def _write_again(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import time
+import traceback
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -18,11 +20,19 @@ from neumann.format import rpc
 
 _RECEIVE_BYTES = 64 * 1024
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+_CALLED_PACKAGES = ("neumann", "socket", "ssl", "msgpack")
 
 
 def can_block() -> bool:
     """False with gevent's or eventlet's sockets, which would run other greenlets in the middle of a call."""
     return socket.socket.__module__ == "socket"
+
+
+def is_from_signal_handler(error: Exception) -> bool:
+    """Whether the application raised it during a wait, as a handler of SIGALRM raises TimeoutError."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    is_foreign = frame.f_globals.get("__name__", "").partition(".")[0] not in _CALLED_PACKAGES
+    return is_foreign and getattr(error, "errno", None) is None and not isinstance(error, ssl.SSLError)
 
 
 class BlockingConnection:
@@ -41,19 +51,23 @@ class BlockingConnection:
             if context is not None:
                 self._socket, self._flags = context.wrap_socket(self._socket, server_hostname=host), 0
         weakref.finalize(self, self._socket.close)
+        local.closed_in_children.add(self._socket)
         self._unpacker, self._pack = rpc.new_unpacker(), msgpack.Packer().pack
         self._last_id = 0
         self.is_usable = True
         """False after a call that ended without its response, for example by Ctrl-C."""
 
-    def call(self, method: str, params: Sequence[object]) -> Any:
-        """Return the result, or raise the server's error. OutcomeUnknown if there is no response."""
+    def call(self, method: str, params: Sequence[object], deadline_s: float) -> Any:
+        """Return the result, or raise the server's error. OutcomeUnknown if there is no response, or if it is
+        incomplete at `deadline_s` on the monotonic clock."""
         self._last_id = call_id = self._last_id + 1
         request = self._pack((rpc.REQUEST, call_id, method, params))
         self.is_usable = False
         try:
             self._socket.sendall(request, self._flags)
             while (response := next(self._unpacker, None)) is None:
+                if time.monotonic() > deadline_s:
+                    raise TimeoutError("timed out")
                 if not (data := self._socket.recv(_RECEIVE_BYTES)):
                     raise ConnectionResetError("the server closed the connection")
                 self._unpacker.feed(data)
@@ -61,6 +75,8 @@ class BlockingConnection:
             if response_id != call_id:
                 raise ValueError("it responded to another request")
         except (OSError, ValueError, TypeError, msgpack.UnpackException) as cause:
+            if is_from_signal_handler(cause):
+                raise
             raise OutcomeUnknown(f"no response to {method}: {cause}") from None
         self.is_usable = True
         if error is not None:

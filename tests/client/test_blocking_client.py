@@ -7,6 +7,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import islice
 
 import pytest
 
@@ -23,10 +24,11 @@ from tests.support.cluster import Cluster
 
 class Proxy:
     """`next_response` is called in place of passing on the next response: it returns whether to close the
-    connection. While `is_silent`, all responses are lost."""
+    connection. While `is_silent`, all responses are lost. With `trickle_s`, each 1,000 bytes take so long."""
 
     def __init__(self, target):
         self.next_response, self.is_silent, self.lost = None, False, threading.Event()
+        self.trickle_s = 0
         self._target, self._thread = split_address(target), LoopThread("proxy")
         self._server = self._thread.run(asyncio.start_server(self._serve, "127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
@@ -40,7 +42,7 @@ class Proxy:
         requests = asyncio.create_task(self._pass_requests(from_client, to_node))
         try:
             with suppress(OSError, asyncio.CancelledError):
-                while data := await from_node.read(65536):
+                while data := await from_node.read(1000 if self.trickle_s else 65536):
                     action, self.next_response = self.next_response, None
                     if action and action():
                         break
@@ -48,6 +50,7 @@ class Proxy:
                         self.lost.set()
                     else:
                         to_client.write(data)
+                        await asyncio.sleep(self.trickle_s)
         finally:
             requests.cancel()
             to_node.transport.abort()
@@ -211,3 +214,68 @@ def test_second_connections_do_not_lock_out_other_clients(tmp_path):
         finally:
             for db in stores:
                 db.close()
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, OSError, ValueError])
+def test_the_error_of_a_signal_handler_reaches_the_caller(proxy, kind):
+    raised = threading.Event()
+
+    def handler(*_):
+        raised.set()
+        raise kind("the application's own")
+
+    def interrupt():
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        return not raised.wait(60)
+
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with connected(proxy.address) as db:
+            proxy.next_response = interrupt
+            with pytest.raises(kind):
+                db.get("t", "warm")
+            assert db.get("t", "warm").value == 0
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_outlives_the_event_loop_in_which_it_began(node, reverse):
+    keys = [f"{number:04}" for number in range(2100)]
+
+    async def take(rows):
+        return [row.key for row in islice(rows, 10)]
+
+    with connected(node) as db:
+        for at in range(0, len(keys), 700):
+            db.batch(Put("long", key, 0) for key in keys[at : at + 700])
+        for limit in (None, 2000, 2050):
+            rows = db.scan("long", reverse=reverse, limit=limit)
+            scanned = asyncio.run(take(rows)) + [row.key for row in rows]
+            assert scanned == sorted(keys, reverse=reverse)[:limit]
+
+
+def test_the_blocking_attempt_counts_toward_the_timeout_of_a_first_call(proxy, monkeypatch):
+    with neumann.sync.connect(proxy.address, timeout_s=60) as db:
+        remaining_s, send = [], db._store._request
+
+        async def request(contact, method, params, deadline, **options):
+            remaining_s.append(deadline - contact.loop.time())
+            proxy.is_silent = False
+            return await send(contact, method, params, deadline, **options)
+
+        monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 0.5)
+        monkeypatch.setattr(db._store, "_request", request)
+        proxy.is_silent = True
+        db.get("t", "a")
+        assert remaining_s[0] < 59.6
+
+
+def test_a_response_that_trickles_in_ends_at_the_timeout(proxy):
+    with connected(proxy.address) as db:
+        db.put("t", "large", bytes(100_000))
+        db._link.close()
+        db._link._connect_at_s, db._store._timeout_s = 0, 1.0
+        proxy.trickle_s = 0.05
+        with pytest.raises(Unavailable):
+            db.get("t", "large")

@@ -68,3 +68,35 @@ async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
         while await db.get("t", "flag") is None:
             pass
         await writer
+
+
+def test_a_daemon_keeps_the_descriptors_that_it_opens_after_closing_all(tmp_path):
+    before = """
+import gc, os
+from tests.embedded.test_cached_reads import is_cached
+def daemonize():
+    if child := os.fork():
+        return os.waitpid(child, 0)[1]
+    try:
+        os.closerange(3, 100)
+        own = [os.open(os.devnull, os.O_RDONLY) for _ in range(3, 100)]
+        db.put("t", "a", db.get("t", "a").value + 1)
+        gc.collect()
+        os._exit(not all(os.path.samestat(os.fstat(one), os.stat(os.devnull)) for one in own))
+    finally:
+        os._exit(2)
+"""
+    with App(tmp_path, before=before, shared=True, timeout_s=60) as app:
+        app.opened()("db.put('t', 'a', 1)")
+        until(lambda: app("is_cached(db, 'a')"), "the row is cached")
+        assert app("daemonize()") == 0
+        assert app("db.get('t', 'a').value") == 2
+        app("db.close()")
+
+
+def test_ready_asks_the_node_and_not_the_cache(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
+        for _ in range(20):
+            db.ready()
+        with suspended(tmp_path), pytest.raises(Unavailable):
+            db.ready(0.1)
