@@ -22,7 +22,6 @@ from neumann.env.blocking_connection import BlockingConnection, is_from_signal_h
 from neumann.env.clock import RealClock
 from neumann.env.identity import process_id
 from neumann.env.loop_thread import LoopThread
-from neumann.env.mutex import Mutex
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format import command
 from neumann.format.times import NS_PER_S
@@ -61,28 +60,27 @@ class BlockingLink:
         self._link = Link()
         self._connection: BlockingConnection | None = None
         self._connect_at_s = 0.0
-        self._in_use = Mutex()
+        self.users: set[object] = set()
+        """Whoever has added itself, and is then alone, has the link. Ctrl-C could leave a lock held."""
 
     @property
     def last_link(self) -> Link | None:
         """The client's link to the node that got the last request; None if that request was not sent."""
         return self._link if self._connection is not None else None
 
-    def acquire(self) -> bool:
-        """False if this request has to go through the event loop."""
+    def acquire(self, user: object) -> bool:
+        """False if this request has to go through the event loop. Always discard `user` from `users` next."""
         if self._process != process_id() or self._thread.is_current:
             return False
         link = self.client._link_to_follow(self._thread.loop)
         if link is None or (link is self._link and not self._connection and _now_s() < self._connect_at_s):
             return False
-        if not self._in_use.acquire(False):
+        self.users.add(user)
+        if len(self.users) > 1:
             return False
         if link is not self._link:
             self._connection, self._link = None, link
         return True
-
-    def release(self) -> None:
-        self._in_use.release()
 
     def call(self, method: str, params: Sequence[Any], begun_s: float) -> Any:
         """One attempt. Unavailable if the request was not sent, OutcomeUnknown if it had no response."""
@@ -138,15 +136,17 @@ class BlockingClient(Rows):
 
     async def _commit(self, plain: command.Command) -> int:
         link = self._link
-        while bytes_in(plain[6]) <= _BYTES_MAX and link.acquire():
+        while bytes_in(plain[6]) <= _BYTES_MAX:
             try:
+                if not link.acquire(self):
+                    break
                 if not link.session:  # this may change the node, so the link is acquired again
                     link.serial = 0
                     link.session = index_of(*self._call_repeatable("write", (command.encode_open(),)))
                 elif (index := self._commit_in_session(plain)) is not None:
                     return index
             finally:
-                link.release()
+                link.users.discard(self)
         return self._run(self._client._commit(plain))
 
     async def _await_watches(self) -> None:
@@ -164,12 +164,12 @@ class BlockingClient(Rows):
         return _now_s()
 
     def _call(self, method: str, params: Sequence[Any]) -> Any:
-        if not self._link.acquire():
-            return self._run(self._client._call(method, params))
         try:
-            return self._call_repeatable(method, params)
+            if self._link.acquire(self):
+                return self._call_repeatable(method, params)
         finally:
-            self._link.release()
+            self._link.users.discard(self)
+        return self._run(self._client._call(method, params))
 
     def _call_repeatable(self, method: str, params: Sequence[Any]) -> Any:
         link, begun_s = self._link, _now_s()

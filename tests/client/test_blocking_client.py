@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import count, islice
 
 import pytest
 
@@ -279,3 +281,31 @@ def test_a_response_that_trickles_in_ends_at_the_timeout(proxy):
         proxy.trickle_s = 0.05
         with pytest.raises(Unavailable):
             db.get("t", "large")
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_ctrl_c_at_any_point_leaves_the_connection_free(node, monkeypatch):
+    def interrupt(frame, event, _):
+        """Python runs signal handlers when a function begins, and after a call of a built-in one."""
+        is_ours = frame.f_globals["__name__"] == "neumann.client.blocking_client"
+        if is_ours and event in ("call", "c_return") and next(points) == point:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 600)
+    with connected(node) as db:
+        monkeypatch.setattr(db._running_thread(), "run", None)
+        for point in count():
+            points = count()
+            try:
+                sys.setprofile(interrupt)
+                db.put("t", "anywhere", db.get("t", "warm").value)
+                break
+            except KeyboardInterrupt:
+                pass
+            finally:
+                sys.setprofile(None)
+            revision = db.put("t", "anywhere", point)
+            assert db.get("t", "anywhere")[2:4] == (point, revision)
+        monkeypatch.undo()
+        assert point > 10
+    gc.collect()
