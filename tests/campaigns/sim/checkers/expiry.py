@@ -2,11 +2,12 @@
 
 A record says how many seconds a row has. They are counted in true time, from when any node first committed
 the record, or its origin, to when any node first committed the delete. A node without ports counts those of
-an earlier start in log time.
+an earlier start by its wall clock, so they have no bound if that clock is wrong.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import msgpack
@@ -41,7 +42,7 @@ class Expiry:
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
-        self.is_portless = False
+        self.is_portless = self.has_clock_faults = False
         self._committed = committed
         self._frames_seen = 0
         self._written: dict[int, tuple[float, FrameHeader]] = {}
@@ -71,7 +72,8 @@ class Expiry:
                 written_s, written = self._written[row.get("origin", condition[1:])[0]]
                 lived_s = now_s - written_s
                 if self.is_portless and written.term != header.term:
-                    lived_s = max(lived_s, (header.time_ns - written.time_ns) / 1e9)
+                    logged_s = (header.time_ns - written.time_ns) / 1e9
+                    lived_s = math.inf if self.has_clock_faults else max(lived_s, logged_s)
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,
                     f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",
