@@ -60,6 +60,7 @@ class _Link(asyncio.Protocol):
         self._together: CoalescingWriter
         self._unpacker = rpc.new_unpacker()
         self._dialling: asyncio.Task[None] | None = None
+        self._redial_s = 0.0
         self._waiting: list[bytes] = []
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._next_id = 1
@@ -74,7 +75,8 @@ class _Link(asyncio.Protocol):
                 self._together.write(data)
             return
         self._waiting = [data]
-        self._dial()
+        if asyncio.get_running_loop().time() >= self._redial_s:
+            self._dial()
 
     async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
         loop = asyncio.get_running_loop()
@@ -126,7 +128,9 @@ class _Link(asyncio.Protocol):
                 for context in self._tls.now.dials:
                     if await self._reaches(ip, port, context, host):
                         return
-            await asyncio.sleep(_REDIAL_S)
+            self._redial_s = asyncio.get_running_loop().time() + _REDIAL_S
+            if self._failure:  # a refused call fails without delay, because a failover waits for it
+                await asyncio.sleep(_REDIAL_S)
         finally:
             self._dialling = None
 

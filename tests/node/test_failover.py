@@ -3,9 +3,12 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from neumann.config import RaftConfig
-from neumann.errors import StorageFailed
-from tests.support.nodes import configs_of, is_formed, leads, put, start, until
+from neumann.env import net
+from neumann.errors import StorageFailed, Unavailable
+from tests.support.nodes import config_of, configs_of, is_formed, leads, one_node, put, start, until
 
 
 async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(tmp_path):
@@ -34,3 +37,16 @@ async def test_closed_connections_start_an_election_only_if_the_leader_is_gone(t
         await until(lambda: any(leads(one.node) for one in others), "another node leads")
     finally:
         await asyncio.gather(*(one.stop() for one in running))
+
+
+async def test_a_refused_call_does_not_wait_for_the_next_dial(tmp_path, monkeypatch):
+    monkeypatch.setattr(net, "_REDIAL_S", 3600)
+    config, caller = config_of(tmp_path), net.RealNet()
+    try:
+        async with asyncio.timeout(60):
+            with pytest.raises(Unavailable):
+                await caller.call(config.node.listen, "who", [], 3600)
+            async with one_node(config):
+                assert await caller.call(config.node.listen, "who", [], 3600)
+    finally:
+        await caller.close()
