@@ -681,11 +681,7 @@ class Host:
         again. A replica that has failed meanwhile stays as it is: one that has diverged is neither replaced
         nor opened again (R5)."""
         try:
-            if not (address := replica.address_of(leader)):
-                return
-            fetched = await install.fetch(
-                self.env.net, address, offer, self.env.disk, self.io_thread, self.paths
-            )
+            fetched = await self._fetch(replica, leader, offer)
             point = fetched.manifest.point
             if replica.failure is not None or replica.holds(point):
                 return
@@ -714,6 +710,24 @@ class Host:
             await asyncio.sleep(_INSTALL_AGAIN_S)
         finally:
             self._is_installing = False
+
+    async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
+        """The leader may have moved by an entry that this replica lacks, so `peers` is the second choice."""
+
+        async def fetch(address: str) -> install.FetchedSnapshot:
+            return await install.fetch(
+                self.env.net, address, offer, self.env.disk, self.io_thread, self.paths
+            )
+
+        if not (known := replica.address_of(leader)):
+            raise Unavailable(f"the address of the leader {leader} is unknown", remedy="add it to node.peers")
+        try:
+            return await fetch(known)
+        except NeumannError as error:
+            if (configured := self.config.node.peers.get(leader, known)) == known:
+                raise
+            log.warning("snapshot %d could not be fetched from %s: %s", offer.index, known, error)
+            return await fetch(configured)
 
     # --- rejoin -----------------------------------------------------------------------------------
 

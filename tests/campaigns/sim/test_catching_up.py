@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Callable, Coroutine
 from random import Random
@@ -150,3 +151,48 @@ def _is_named(world: World, by: Machine, machine: Machine) -> bool:
     """Whether the configuration that `by` has names that machine."""
     member = world.replica(by)
     return member is not None and member.raft.configuration.member(machine.name) is not None
+
+
+def test_a_follower_that_knows_its_leader_at_an_old_address() -> None:
+    """Bug: a node that was away while a member moved asked the old address for that member's snapshot, and
+    made no progress as long as that member led."""
+    world = World("moved", configure=_cut_at_once)
+
+    async def script() -> None:
+        await form(world)
+        first, moved, away = world.machines
+        await _run(first, lambda node: node.member_remove(away.name))
+        await _run(first, lambda node: node.member_add(away.name, away.address, learner=True))
+        await world.until(lambda: _has_joined(world, away), LIMIT_S, "it is a learner")
+        await asyncio.sleep(1.0)
+        world.crash(away)
+        await _run(first, lambda node: node.member_remove(moved.name))
+        world.crash(moved)
+        moved.address = "elsewhere:7878"
+        for machine in world.machines:
+            own = machine.config.node
+            peers = {**own.peers, moved.name: moved.address}
+            own = dataclasses.replace(own, listen=machine.address, advertise=machine.address, peers=peers)
+            machine.config = dataclasses.replace(machine.config, node=own)
+        world.wipe(moved)
+        await _run(first, lambda node: node.member_add(moved.name, moved.address))
+        await world.start(moved)
+        await world.until(lambda: _has_joined(world, moved), LIMIT_S, "it has moved")
+        await asyncio.sleep(1.0)
+        await _run(first, lambda node: node.member_promote(moved.name))
+        await _run(first, lambda node: node.leader_transfer(moved.name))
+        for _ in range(2):
+            await write(moved, range(100))
+            await _run(moved, lambda node: node.snapshot())
+
+        await world.start(away)
+        assert world.replica(away).address_of(moved.name) != moved.address
+        last = world.leader().raft.last.index
+        await world.until(
+            lambda: (m := world.replica(away)) is not None and m.raft.last.index >= last,
+            LIMIT_S,
+            "it has all",
+        )
+
+    with world:
+        world.loop.run(script())
