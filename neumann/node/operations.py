@@ -382,6 +382,8 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
             f"{node_id} is a {known.role} already, at {known.address}",
             f"{admin_command('member-remove', node_id)} first, if that node is another one",
         )
+    if not replica.config.node.advertise:
+        raise _refusal("no_address", f"{node_id} could not reach this node", "restart it with `listen` first")
     for other in configuration.members:
         if other.address == address:
             raise _refusal(

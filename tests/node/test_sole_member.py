@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.env import io_thread
-from neumann.errors import NeumannError, Unavailable
+from neumann.errors import NeumannError, RefusedByState, Unavailable
 from neumann.format.command import row_key
 from neumann.node.direct import read_now
 from neumann.node.node import Node
@@ -126,5 +126,20 @@ async def test_a_store_records_its_new_port_before_it_adds_a_member(tmp_path, ho
                     elif leads(node):
                         await node.member_add("n2", joining.node.advertise)
         assert node.replica.raft.configuration.member("n1").address == config.node.advertise
+    finally:
+        await node.stop()
+
+
+async def test_a_store_without_a_port_adds_no_member(tmp_path):
+    """Bug: it stayed in the configuration without an address, and refused to start with a port."""
+    config = config_of(tmp_path)
+    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    node = await Node.start(config, real_env(), bootstrap=True)
+    try:
+        await until(lambda: leads(node), "it leads")
+        with pytest.raises(RefusedByState) as refused:
+            await node.member_add("n2", "127.0.0.1:1")
+        assert refused.value.detail["reason"] == "no_address"
+        assert len(node.replica.raft.configuration.members) == 1
     finally:
         await node.stop()
