@@ -21,6 +21,7 @@ from neumann.raft.state import State
 from neumann.replica import proposer
 from neumann.replica.ages import EntryAges
 from neumann.store import jobs
+from neumann.wal import recover
 from tests.campaigns.sim import scenario
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disk import SimFile
@@ -28,11 +29,11 @@ from tests.campaigns.sim.disk import SimFile
 SEEDS = 30
 
 
-def found(kind: str) -> BaseException:
+def found(*kinds: str) -> BaseException:
     """The error of the first seed that fails."""
     for seed in range(SEEDS):
         try:
-            scenario.run(seed, (kind,))
+            scenario.run(seed, kinds)
         except Exception as error:
             return error
     pytest.fail(f"not found in {SEEDS} seeds")
@@ -42,6 +43,13 @@ def test_a_disk_that_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 7: an answer was sent before its write was synced, and a crash undid the write."""
     monkeypatch.setattr(SimFile, "sync", lambda self: None)
     found("crash")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_pages_that_a_failed_fsync_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recover, "write_again", lambda file, begin, end: None)
+    assert isinstance(found("failed-sync", "crash"), Violation)
 
 
 def test_promises_before_they_are_durable(monkeypatch: pytest.MonkeyPatch) -> None:
