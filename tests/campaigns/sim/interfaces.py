@@ -60,6 +60,7 @@ class SimClock:
         self._rate = 1.0
         self._loop = loop
         self._since_s = self._began_s = loop.time()
+        self._offset_max_ns = [0]
 
     def true_ns(self) -> int:
         """What a right clock shows."""
@@ -68,7 +69,16 @@ class SimClock:
     def wall_ns(self) -> int:
         elapsed_s = self._loop.time() - self._began_s
         drifted_s = (self._loop.time() - self._since_s) * (self._rate - 1.0)
-        return EPOCH_NS + self.skew_ns + round((elapsed_s + drifted_s) * 1e9)
+        wall_ns = EPOCH_NS + self.skew_ns + round((elapsed_s + drifted_s) * 1e9)
+        self._offset_max_ns[0] = max(self._offset_max_ns[0], wall_ns - self.monotonic_ns())
+        return wall_ns
+
+    def watch_offset(self) -> Callable[[], int]:
+        """The largest difference between a reading of the wall clock and the loop's time, from now until the
+        next call."""
+        largest = self._offset_max_ns = [0]
+        self.wall_ns()
+        return lambda: largest[0]
 
     def monotonic_ns(self) -> int:
         return round(self._loop.time() * 1e9)

@@ -180,7 +180,6 @@ async def _live_alone(world: World, kinds: tuple[str, ...]) -> None:
         in_cluster, node=NodeConfig(id=first.name, data_dir=first.paths.root, listen="", admin_listen="")
     )
     first.pace.has_fast_disk = world.expiry.is_portless = True
-    world.expiry.has_clock_faults = "clock" in kinds
     del world.machines[1:]
     await world.start(first)
     watching = keep_all_up(world) + watch(world.watch_files())

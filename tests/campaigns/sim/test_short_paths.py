@@ -4,6 +4,7 @@ import pytest
 
 from neumann.errors import BadInput
 from neumann.replica.context import Context
+from neumann.replica.expiry import Expiry
 from neumann.replica.replica import Replica
 from tests.campaigns.sim import scenario
 from tests.campaigns.sim.callers import SHORT_PATHS
@@ -13,9 +14,9 @@ from tests.campaigns.sim.disk import SimFile
 SEEDS = [seed for seed in range(120) if scenario.begins_alone(seed)]
 
 
-def run_all(kind):
+def run_all(*kinds):
     for seed in SEEDS:
-        scenario.run(seed, (kind,))
+        scenario.run(seed, kinds)
 
 
 def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
@@ -52,3 +53,19 @@ def test_a_read_without_a_round_after_the_growth(monkeypatch):
     monkeypatch.setattr(Context, "reads_alone", property(lambda self: self.leads))
     with pytest.raises(Violation, match=r"read revision|never so"):
         run_all("stall")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # locks held at the end
+def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
+    due_of = Expiry._due_of
+
+    def early(self, address, version, now_ns):
+        due = due_of(self, address, version, now_ns)
+        is_old = due and self._is_portless and due.revision <= self._start_index
+        return due._replace(at_ns=due.at_ns - 200_000_000) if is_old else due
+
+    monkeypatch.setattr(Expiry, "_due_of", early)
+    with pytest.raises(Violation, match="expired after"):
+        run_all("crash", "clock")

@@ -355,12 +355,15 @@ class World:
             machine = next(machine for machine in self.machines if machine.name == name)
             may_lose = not MAY_LOSE.isdisjoint(machine.rotten_kinds)
             self.promises.started(name, raft.term, raft.log, raft.floor, may_lose=may_lose)
+            self.expiry.started(raft.last.index, machine.clock.watch_offset())
         elif raft.log.base.index < before.last.index and raft.log.end_at(before.last.index) != before.last:
             self.promises.truncated(name, raft.log)
             self.note("truncated", name, before.last.index, raft.last.index)
         self.election.saw(name, raft.term, raft.leader)
         self.log_matching.saw(name, raft.log)
         self.committed.saw(name, raft.term, raft.commit_index, raft.log, partial(self._frames, name, member))
+        if raft.role == "leader":
+            self.expiry.leads(raft.term)
         self.expiry.look(self.loop.time())
         if raft.role == "leader":
             self.matches.saw(name, raft.term, raft.last.index, raft.progress)

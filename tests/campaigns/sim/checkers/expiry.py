@@ -2,12 +2,12 @@
 
 A record says how many seconds a row has. They are counted in true time, from when any node first committed
 the record, or its origin, to when any node first committed the delete. A node without ports counts those of
-an earlier start by its wall clock, so they have no bound if that clock is wrong.
+an earlier start by its wall clock: from the record's log time, with the highest reading of this start.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -42,7 +42,9 @@ class Expiry:
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
-        self.is_portless = self.has_clock_faults = False
+        self.is_portless = False
+        self._start: tuple[int, Callable[[], int]] = 0, int
+        self._start_of_term: dict[int, tuple[int, Callable[[], int]]] = {}
         self._committed = committed
         self._frames_seen = 0
         self._written: dict[int, tuple[float, FrameHeader]] = {}
@@ -50,6 +52,14 @@ class Expiry:
     def restored(self, committed: Committed) -> None:
         """The cluster continues with this log."""
         self._committed, self._frames_seen = committed, 0
+
+    def started(self, last_index: int, wall_offset_ns: Callable[[], int]) -> None:
+        """A replica has opened a log that ends here. See SimClock.watch_offset."""
+        self._start = last_index, wall_offset_ns
+
+    def leads(self, term: int) -> None:
+        """A delete may be committed by a later start than the one that decided on it."""
+        self._start_of_term[term] = self._start
 
     def look(self, now_s: float) -> None:
         """Check the frames that were committed since the last look."""
@@ -71,9 +81,10 @@ class Expiry:
                 row = msgpack.unpackb(record)
                 written_s, written = self._written[row.get("origin", condition[1:])[0]]
                 lived_s = now_s - written_s
-                if self.is_portless and written.term != header.term:
-                    logged_s = (header.time_ns - written.time_ns) / 1e9
-                    lived_s = math.inf if self.has_clock_faults else max(lived_s, logged_s)
+                if self.is_portless:
+                    start_index, wall_offset_ns = self._start_of_term[header.term]
+                    if written.last_index <= start_index:
+                        lived_s = now_s + (wall_offset_ns() - written.time_ns) / 1e9
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,
                     f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",
