@@ -40,7 +40,7 @@ from neumann.wal.segment_file import intact_frames
 READ_BYTES_MAX = 4 * 1024 * 1024
 _WAIT_S = 1.0
 _CALL_TIMEOUT_S = 10.0
-_AGAIN_S = 0.2
+_AGAIN_S = 0.3
 _PATIENCE = 50
 _CLOSING_MAX = 4
 
