@@ -1,7 +1,8 @@
 """Hands each single read or write to a node in one of the ways that the product has.
 
 A request comes on a connection of its own, on one that many share, or from an application in the node's
-process (node/direct.py). The clients' checker does not know which, so all must be linearizable together.
+process (node/direct.py). Without peers, a read may also go through a row cache. The clients' checker does not
+know which, so all must be linearizable together.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+from neumann.client.row_cache import MISS, RowCache
 from neumann.errors import NeumannError
+from neumann.format.change_page import PAGE_BYTES, ChangePage
+from neumann.format.command import split_row_key
 from neumann.node.direct import DirectWrites, read_now
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
@@ -25,10 +29,22 @@ SHORT_PATHS = (
     "RPC writes at once",
     "direct reads",
     "RPC reads at once",
+    "cached reads",
 )
 """What is counted. "At once" means that the response came before the event loop turned."""
 _SWITCH_SHARE = 0.2
 """Writes keep their way for a while, because only a caller that writes twice in a row counts as alone."""
+_CACHE_SHARE, _CACHE_BYTES = 0.5, 1 << 20
+
+
+class _Page:
+    """Its cache ends with the simulated process, so it is always connected."""
+
+    def __init__(self) -> None:
+        self.words = memoryview(bytearray(PAGE_BYTES)).cast("Q")
+
+    def is_connected(self) -> bool:
+        return True
 
 
 class Callers:
@@ -42,6 +58,11 @@ class Callers:
         self._way = "own"
         self._last_id = 0
         self._pending: dict[int, asyncio.Future[tuple[int, int]]] = {}
+        self._cache: RowCache | None = None
+        if not node.config.node.others:
+            page = _Page()
+            node.host.use_page(ChangePage(page.words))
+            self._cache = RowCache(lambda: page, _CACHE_BYTES)
 
     async def write(self, raw: bytes) -> Any:
         """(index, outcome)"""
@@ -70,6 +91,16 @@ class Callers:
 
     async def get(self, row: str, stale: bool) -> Any:
         """The row's version, or None."""
+        if self._cache is None or self._random.random() >= _CACHE_SHARE:
+            return await self._get_from_node(row, stale)
+        table, key = split_row_key(row)
+        if (version := self._cache.find(table, key, stale)) is not MISS:
+            self._counts["cached reads"] += 1
+            return version
+        keep = self._cache.expect(table, key, stale)
+        return keep(await self._get_from_node(row, stale))
+
+    async def _get_from_node(self, row: str, stale: bool) -> Any:
         way = self._random.choice(("RPC", "task", "thread"))
         if (
             way != "RPC"

@@ -3,6 +3,7 @@
 import pytest
 
 from neumann.errors import BadInput
+from neumann.format.change_page import ChangePage
 from neumann.replica.context import Context
 from neumann.replica.expiry import Expiry
 from neumann.replica.replica import Replica
@@ -69,3 +70,11 @@ def test_a_restarted_store_that_is_ahead_of_its_faulty_clock(monkeypatch):
     monkeypatch.setattr(Expiry, "_due_of", early)
     with pytest.raises(Violation, match="expired after"):
         run_all("crash", "clock")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_cached_row_that_no_write_invalidates(monkeypatch):
+    monkeypatch.setattr(ChangePage, "note", lambda self, commands: None)
+    with pytest.raises(Violation, match=r"read revision|never so"):
+        run_all("crash")
