@@ -21,6 +21,8 @@ _Entry = tuple[bytes | None, int, int, int, int]
 """(packed value or None, revision, time_ns, slot, stamp). Flat, because a hit mostly waits for memory."""
 _ENTRY_BYTES = 320
 """The Python objects of an entry, besides its address and the bytes of its value."""
+_MISSES_PER_POLL = 32
+"""A miss polls the connection only to find the next node process's page, and each poll hands over the GIL."""
 
 
 class _Miss(Enum):
@@ -45,6 +47,7 @@ class RowCache:
         self._receive, self._bytes_max = receive, bytes_max
         self._receiving = Mutex()
         self._rows: _RowsOfPage | None = None
+        self._misses = 0
 
     def find(self, table: str, key: str, stale: bool) -> Version | Literal[_Miss.MISS]:
         """What the node would return now, if this process has it."""
@@ -55,7 +58,10 @@ class RowCache:
             return MISS
         page = rows.page
         state = page.words[STATE]
-        if state + page.words[entry[3]] != entry[4] or not (stale or state % 2) or not page.is_connected():
+        if state + page.words[entry[3]] != entry[4] or not (stale or state % 2):
+            return MISS
+        if not page.is_connected():
+            self._misses = -1  # the next one polls too
             return MISS
         if recent is None:
             rows.add(address, entry)
@@ -70,8 +76,10 @@ class RowCache:
         return partial(rows.keep, address, slot, state + rows.page.words[slot])
 
     def _current(self) -> _RowsOfPage | None:
-        rows = self._rows
-        if (rows is None or not rows.page.is_connected()) and self._receiving.acquire(False):
+        rows, self._misses = self._rows, (self._misses + 1) % _MISSES_PER_POLL
+        if (rows is None or not (self._misses or rows.page.is_connected())) and self._receiving.acquire(
+            False
+        ):
             try:
                 self._rows = None
                 if (page := self._receive()) is not None:
