@@ -198,7 +198,7 @@ class Store(BlockingRows):
 
     def _rows(self) -> tuple[Rows, Runner]:
         self._running_thread()
-        if (link := self._link) is None:
+        if (link := self._link) is None or link.is_contended:
             return self._store, self._run
         return BlockingClient(link, self._run), finish
 

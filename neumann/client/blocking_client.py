@@ -4,8 +4,8 @@
 Each request has one attempt here. Finding the leader and retrying stay with the `Client` in the event loop,
 which continues a write with the same session and serial.
 
-A store has one blocking connection. While a thread uses it, the others go through the event loop, where their
-requests are batched.
+A store has one blocking connection. Concurrent threads go through the event loop, where their requests are
+batched.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ T = TypeVar("T")
 _BYTES_MAX = 256 * 1024
 """Larger writes gain nothing here, and count against the client's limit on bytes in flight."""
 _CONNECT_AGAIN_S = 10.0
+_CONTENDED_S = 0.02
 
 
 class Runner(Protocol):
@@ -59,7 +60,7 @@ class BlockingLink:
         self._process = process_id()
         self._link = Link()
         self._connection: BlockingConnection | None = None
-        self._connect_at_s = 0.0
+        self._connect_at_s = self._contended_s = 0.0
         self.users: set[object] = set()
         """Whoever has added itself, and is then alone, has the link. Ctrl-C could leave a lock held."""
 
@@ -67,6 +68,11 @@ class BlockingLink:
     def last_link(self) -> Link | None:
         """The client's link to the node that got the last request; None if that request was not sent."""
         return self._link if self._connection is not None else None
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether threads have met here recently. A request that bypassed their batches would slow them."""
+        return _now_s() - self._contended_s < _CONTENDED_S
 
     def acquire(self, user: object) -> bool:
         """False if this request has to go through the event loop. Always discard `user` from `users` next."""
@@ -77,6 +83,7 @@ class BlockingLink:
             return False
         self.users.add(user)
         if len(self.users) > 1:
+            self._contended_s = _now_s()
             return False
         if link is not self._link:
             self._connection, self._link = None, link
