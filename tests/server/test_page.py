@@ -272,9 +272,22 @@ def faulty(tmp_path_factory):
         yield member
 
 
+def stop_time_axis(browser):
+    """The axis ends at the node's time, so a poll could move a shape between finding and clicking it."""
+    browser.run(
+        """const get = Headers.prototype.get;
+        Headers.prototype.get = function (name) {
+          return name === "Date" ? (window.stoppedAt ??= get.call(this, name)) : get.call(this, name);
+        }"""
+    )
+    browser.wait("window.stoppedAt")
+    browser.run("span.onchange()")
+
+
 def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty):
     browser.open(faulty.admin_url)
     browser.wait("document.querySelectorAll('#picture .gap').length == 2")
+    stop_time_axis(browser)
     between, last = boxes(browser, "#picture .gap")
     first, second = boxes(browser, "#picture .window")
     assert first["left"] < between["left"] < second["left"] + 3 and between["right"] < last["right"]
