@@ -18,11 +18,14 @@ import json, sys
 import neumann.sync
 from neumann.errors import NeumannError
 
+# With PYTHONUNBUFFERED, sys.stdout loses the rest of a long write that a signal interrupts.
+replies = open(1, "w", closefd=False)
+
 def report(run):
     try:
-        print(json.dumps({"result": run()}), flush=True)
+        print(json.dumps({"result": run()}), file=replies, flush=True)
     except NeumannError as error:
-        print(json.dumps({"error": error.code, "text": str(error)}), flush=True)
+        print(json.dumps({"error": error.code, "text": str(error)}), file=replies, flush=True)
 
 def start():
     global db
