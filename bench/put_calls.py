@@ -42,8 +42,9 @@ class Counted(Neumann):
         return self._root / f"{node_id}.calls"
 
     def calls_a_put(self) -> tuple[float, float]:
-        """(the leader's, a follower's): the median from one answer to the next, so a heartbeat in between
-        counts for nothing."""
+        """(the leader's, a follower's): from one response to the next. For the leader it is the first decile,
+        because on a busy machine heartbeats and sync marks fall into most puts. A follower's work is not
+        aligned with the responses, so it gets the median."""
         leader = self.leader()
         host, _, port = self.address(leader).rpartition(":")
         nodes = [leader, *(node_id for node_id in self.node_ids if node_id != leader)]
@@ -58,8 +59,5 @@ class Counted(Neumann):
                 assert error is None, error
                 seen.append([counting.read(self._file(node_id)) for node_id in nodes])
         seen = seen[_WARMUP_PUTS:]
-        own, *others = (
-            statistics.median(after[n] - before[n] for before, after in pairwise(seen))
-            for n in range(len(nodes))
-        )
-        return own, max(others)
+        own, *others = ([after[n] - before[n] for before, after in pairwise(seen)] for n in range(len(nodes)))
+        return statistics.quantiles(own, n=10)[0], max(map(statistics.median, others))

@@ -8,8 +8,8 @@ from bench.harness.stage import Stage
 from bench.put_calls import Counted
 
 LEADER_CALLS_MAX = 480
-"""Some 400, and more on a busy machine: there each put lasts longer than the 5 ms for which the
-other follower waits for its frames."""
+"""Some 400, and more if every put lasts longer than the 5 ms for which the other follower waits for its
+frames."""
 FOLLOWER_CALLS_MAX = 270
 """Some 220. On a busy machine a tick or a sync mark falls into most puts, and adds its calls."""
 
