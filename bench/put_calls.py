@@ -60,4 +60,4 @@ class Counted(Neumann):
                 seen.append([counting.read(self._file(node_id)) for node_id in nodes])
         seen = seen[_WARMUP_PUTS:]
         own, *others = ([after[n] - before[n] for before, after in pairwise(seen)] for n in range(len(nodes)))
-        return statistics.quantiles(own, n=10)[0], max(map(statistics.median, others))
+        return statistics.quantiles(own, n=10)[0], max(statistics.median(one) for one in others)
