@@ -62,7 +62,7 @@ class BlockingLink:
         self._connection: BlockingConnection | None = None
         self._connect_at_s = self._contended_s = 0.0
         self.users: set[object] = set()
-        """Whoever has added itself, and is then alone, has the link. Ctrl-C could leave a lock held."""
+        """A caller that adds itself and is the only one owns the link. Ctrl-C could leave a lock held."""
 
     @property
     def last_link(self) -> Link | None:

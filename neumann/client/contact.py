@@ -95,9 +95,9 @@ class Contact:
     @property
     def settled_link(self) -> Link | None:
         """The current link, unless it is down or only serves until the leader is found. For any thread."""
-        link = self._link
-        is_up = link is not None and link.transport is not None
-        return link if link and is_up and (link.leads or local.is_address(link.address)) else None
+        if (link := self._link) is None or link.transport is None:
+            return None
+        return link if link.leads or local.is_address(link.address) else None
 
     async def link(self) -> Link:
         """The link to the leader, or to a follower if the leader can't be reached. Unavailable if there is

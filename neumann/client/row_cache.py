@@ -77,9 +77,9 @@ class RowCache:
 
     def _current(self) -> _RowsOfPage | None:
         rows, self._misses = self._rows, (self._misses + 1) % _MISSES_PER_POLL
-        if (rows is None or not (self._misses or rows.page.is_connected())) and self._receiving.acquire(
-            False
-        ):
+        if rows is not None and (self._misses or rows.page.is_connected()):
+            return rows
+        if self._receiving.acquire(False):
             try:
                 self._rows = None
                 if (page := self._receive()) is not None:
