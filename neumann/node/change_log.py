@@ -18,9 +18,12 @@ from neumann.replica.replica import Replica
 
 log = logging.getLogger(__name__)
 
-_SAMPLE_S, _PROBE_S = 0.5, 1.0
-_STABLE_SAMPLES, _FAILED_PROBES = 3, 2
+_SAMPLE_S, _PROBE_S = 1.0, 1.0
+_STABLE_SAMPLES, _FAILED_PROBES = 2, 2
 """A state is logged when it has lasted this long, so that an ordinary election is not called an outage."""
+_ROUNDS_IF_HEARD, _ROUNDS_IF_RESPONDING = 15, 3
+"""A peer that responds is probed only every so many rounds, because wake-ups are all that an idle node costs.
+Raft's own messages show that a peer is up, but not that a new connection would reach it."""
 _NUMBER = re.compile(r"\b\d+")
 
 
@@ -32,6 +35,8 @@ class ChangeLog:
         self._leader = "", 0
         self._logged: dict[str, object] = {}
         self._pending: dict[str, tuple[object, int]] = {}
+        self._round = 0
+        self._responding: set[str] = set()
 
     async def run(self) -> None:
         """Sample the node and probe its peers until cancelled."""
@@ -54,18 +59,28 @@ class ChangeLog:
     async def _probe(self) -> None:
         """Raft does not tell a follower about the other followers, nor anybody why a peer is silent."""
         host, peers = self._host, dict(self._host.formation.peers)
-        if host.replica is not None:
-            peers |= {member.node_id: member.address for member in host.replica.raft.configuration.members}
+        self._round += 1
+        if (replica := host.replica) is not None:
+            peers |= {member.node_id: member.address for member in replica.raft.configuration.members}
             peers.pop(host.config.node.id, None)
+            peers = {peer: address for peer, address in peers.items() if self._is_due(replica, peer)}
         for peer, result in (await host.formation.probe_each(peers)).items():
             subject = f"peer {peer}"
             if isinstance(result, Problem):
+                self._responding.discard(peer)
                 if self._has_changed(subject, result.step, _FAILED_PROBES):
                     log.warning("peer %s", result.cause)
             else:
+                self._responding.add(peer)
                 was_unreachable = self._logged.get(subject)
                 if self._has_changed(subject, "", 1) and was_unreachable:
                     log.warning("peer %s at %s responds again", peer, peers[peer])
+
+    def _is_due(self, replica: Replica, peer: str) -> bool:
+        if peer not in self._responding or not replica.raft.leader:
+            return True
+        is_heard = peer in status.heard_lately(replica) if replica.leads else peer == replica.raft.leader
+        return self._round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
 
     def _has_changed(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
         pending, count = self._pending.get(subject, (state, 0))

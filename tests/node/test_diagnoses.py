@@ -65,6 +65,21 @@ async def test_a_follower_logs_an_outage_and_its_end(tmp_path, caplog):
             await until(lambda: logged(caplog, "quorum reached"), "the end is logged")
 
 
+async def test_a_leader_rarely_probes_the_members_that_it_hears(tmp_path, caplog, monkeypatch):
+    async with cluster(tmp_path) as nodes:
+        await until(lambda: any(leads(one.node) for one in nodes), "a leader")
+        nodes.sort(key=lambda one: not leads(one.node))
+        formation, rounds = nodes[0].node.host.formation, []
+        probe_each = formation.probe_each
+        monkeypatch.setattr(formation, "probe_each", lambda peers: rounds.append(peers) or probe_each(peers))
+        async with logging_changes(nodes[0].node):
+            await until(lambda: len(rounds) >= 60, "it has run for a while")
+            assert 1 < sum(map(bool, rounds)) < len(rounds) / 2
+            stopped = nodes.pop()
+            await stopped.stop()
+            await until(lambda: logged(caplog, f"peer {stopped.node.config.node.id}"), "it is missed")
+
+
 async def test_a_verdict_is_logged_once_for_each_change(tmp_path, caplog):
     async with serving(config_of(tmp_path)) as server:
         await until(lambda: logged(caplog, "SAFE"), "it is safe")
