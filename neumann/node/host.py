@@ -74,7 +74,7 @@ _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 _INSTALL_AGAIN_S = 1.0
 _AUDIT_S = 60.0
 _WATCH_S = 1.0
-_POLL_TIMEOUT_S = 2.0
+_POLL_S = 2.0
 _DIRECTORY_S = 0.5
 _DIRECTORY_OVERDUE_NS = 1_500_000_000
 _UNLED_S = 2.0  # most elections are over by then
@@ -412,8 +412,12 @@ class Host:
     # --- is the directory still there? ------------------------------------------------------------
 
     async def _watch_directory(self) -> None:
+        """An idle node has no write at stake, and checks half as often."""
         while self.directory.error is None:
+            synced = self.replica and self.replica.wal.synced
             await asyncio.sleep(_DIRECTORY_S)
+            if synced == (self.replica and self.replica.wal.synced):
+                await asyncio.sleep(_DIRECTORY_S)
             await self._check_directory()
 
     async def _check_directory(self) -> None:
@@ -624,7 +628,7 @@ class Host:
 
         async def poll(node_id: str) -> None:
             try:
-                report = await self.env.net.call(replica.address_of(node_id), "who", [], _POLL_TIMEOUT_S)
+                report = await self.env.net.call(replica.address_of(node_id), "who", [], _POLL_S)
                 problems = [Problem(*map(str, fields)) for fields in dict(report).get("problems", ())]
                 replica.peers.problems[node_id] = problems
             except (NeumannError, TypeError, ValueError) as error:
@@ -632,7 +636,7 @@ class Host:
 
         while self.replica is replica:
             others = status.heard_lately(replica) - {replica.identity.node_id} if replica.leads else ()
-            await asyncio.gather(asyncio.sleep(_WATCH_S), *map(poll, sorted(others)))
+            await asyncio.gather(asyncio.sleep(_POLL_S), *map(poll, sorted(others)))
 
     async def _probe_peers(self, replica: Replica) -> None:
         """A leader asks whether another timeline is served. A replica without a leader asks whether
