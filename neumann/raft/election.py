@@ -62,6 +62,15 @@ class Election:
             return True
         return self._state.is_sole_voter and self._state.role is Role.FOLLOWER
 
+    def skip_tick(self) -> bool:
+        """Count the next tick in advance, if the leader was heard during the last one. A restart of the timer
+        forgets it, so the timeout ends up to one tick later, and never earlier."""
+        state = self._state
+        if state.role is not Role.FOLLOWER or not state.leader or self._elapsed_ticks != 1:
+            return False
+        self._elapsed_ticks += 1
+        return True
+
     def may_campaign(self) -> bool:
         """Whether this node may campaign: a voter with a vote record, whose log has reached its floor."""
         state = self._state

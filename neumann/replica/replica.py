@@ -62,7 +62,8 @@ from neumann.wal import Synced
 log = logging.getLogger(__name__)
 
 _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
-"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node."""
+"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so a follower skips every
+second one while it hears its leader."""
 _HAND_OVER_POLL_S = 0.01
 _STALLED_TIMEOUTS = 10
 _HOLD_S = 0.005
@@ -353,13 +354,13 @@ class Replica(Context):
         if self._has_missed_ticks:
             self._stalled_index = self.raft.last.index
         has_stalled, self._ticked_ns = self.has_stalled, self.env.clock.elapsed_ns()
-        self._due_s = now_s + self._tick_s
-        self._timer = loop.call_at(self._due_s, self._tick)
         with self.fail_on_error:
             if has_stalled and self.raft.role == "leader":
                 log.warning("this process stalled for an election timeout: starting a new term")
                 self.raft.step_down("its process stalled")
             self.raft.tick()
+            self._due_s = now_s + self._tick_s * (2 if self.raft.skip_tick() else 1)
+            self._timer = loop.call_at(self._due_s, self._tick)
             if why := self._stalls.tick():
                 log.error("%s: handing over leadership", why)
                 self.raft.step_down(why)

@@ -41,6 +41,36 @@ def test_a_follower_hears_nothing_and_pre_votes_before_it_enters_a_term() -> Non
     assert [m for _, m in ready.messages] == [VoteRequest(4, 2, 3, True, False)] * 2
 
 
+def _ticks_until_campaign(core: Core, *, skips: bool) -> int:
+    ticks = 0
+    while True:
+        core.tick()
+        ticks += 1
+        if core.role is not Role.FOLLOWER:
+            return ticks
+        ticks += skips and core.skip_tick()
+
+
+@pytest.mark.parametrize("heard_again", [False, True])
+def test_a_skipped_tick_does_not_change_the_length_of_the_timeout(heard_again: bool) -> None:
+    plain, skipping = core_with([], term=1), core_with([], term=1)
+    for core in (plain, skipping):
+        core.step("a", append(1, BASE, []))
+        core.tick()
+    plain.tick()
+    assert skipping.skip_tick() and not skipping.skip_tick()
+    for core in (plain, skipping) if heard_again else ():
+        core.step("a", append(1, BASE, []))
+    assert _ticks_until_campaign(skipping, skips=True) == _ticks_until_campaign(plain, skips=False)
+
+
+def test_a_node_without_a_leader_skips_no_tick() -> None:
+    core = core_with([], term=1)
+    for _ in range(4 * ELECTION_TICKS):
+        core.tick()
+        assert not core.skip_tick()
+
+
 def test_a_candidate_requests_votes_only_when_its_own_vote_is_durable() -> None:
     """A candidate asks with the end of its log. If a crash then shortened that log, a node without some
     entries would be elected. Figure 2, candidates 1."""
