@@ -151,7 +151,7 @@ class EmbeddedStore(Store):
         """Commit one encoded command (format/command.py); returns its index."""
         if self._starting_watches:
             await self._await_watches()
-        return index_of(*await self._writing_node().write(raw, self._timeout_s))
+        return await self._commit(raw)
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         return await self._call(self._serving_node().tables(stale))
@@ -179,10 +179,10 @@ class EmbeddedStore(Store):
         ranged = await self._call(
             self._serving_node().transactions.ranged(command.encode(plain), since, spans)
         )
-        return await self._commit(plain, ranged)
+        return await self._commit(ranged)
 
-    async def _commit(self, plain: command.Command, encoded: bytes = b"") -> int:
-        node, raw = self._writing_node(), encoded or command.encode(plain)
+    async def _commit(self, plain: command.Command | bytes) -> int:
+        node, raw = self._writing_node(), command.encode(plain) if isinstance(plain, tuple) else plain
         replica = node.host.replica
         if replica is not None and replica.raft.role == "leader":
             try:
