@@ -20,6 +20,10 @@ from tests.support.nodes import config_of, configs_of, leads, one_node, put, sta
 ROW = row_key("t", "a")
 
 
+def without_port(config):
+    return replace(config, node=replace(config.node, listen="", advertise="", peers={}))
+
+
 def reads_at_once(node):
     sink = FutureSink()
     node.submit_gets(sink, (0,), (ROW,), stale=False)
@@ -65,8 +69,7 @@ async def test_a_removal_that_is_not_applied_does_not_end_read_rounds(tmp_path, 
 
 async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
-    config = config_of(tmp_path)
-    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    config = without_port(config_of(tmp_path))
     node = await Node.start(config, real_env(), bootstrap=True)
     try:
         for _ in range(30):  # the disk has to prove fast
@@ -96,8 +99,7 @@ async def test_only_a_lone_writer_is_answered_at_once(tmp_path, monkeypatch):
 
 async def test_peers_give_the_address_of_a_member_that_had_no_port(tmp_path):
     """Bug: a node that joined from a snapshot of the time without a port could not fetch a later one."""
-    config = config_of(tmp_path)
-    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    config = without_port(config_of(tmp_path))
     node = await Node.start(config, real_env(), bootstrap=True)
     try:
         await until(lambda: leads(node), "it leads")
@@ -113,8 +115,7 @@ async def test_peers_give_the_address_of_a_member_that_had_no_port(tmp_path):
 async def test_a_store_records_its_new_port_before_it_adds_a_member(tmp_path, how):
     """Bug: a node that joined before the leader's next tick left it without an address for ever."""
     config, joining = configs_of(tmp_path, 2)
-    portless = replace(config, node=replace(config.node, listen="", advertise="", peers={}))
-    await (await Node.start(portless, real_env(), bootstrap=True)).stop()
+    await (await Node.start(without_port(config), real_env(), bootstrap=True)).stop()
     node = await Node.start(config, real_env(), bootstrap=True)
     try:
         async with asyncio.timeout(30):
@@ -132,8 +133,7 @@ async def test_a_store_records_its_new_port_before_it_adds_a_member(tmp_path, ho
 
 async def test_a_store_without_a_port_adds_no_member(tmp_path):
     """Bug: it stayed in the configuration without an address, and refused to start with a port."""
-    config = config_of(tmp_path)
-    config = replace(config, node=replace(config.node, listen="", advertise=""))
+    config = without_port(config_of(tmp_path))
     node = await Node.start(config, real_env(), bootstrap=True)
     try:
         await until(lambda: leads(node), "it leads")
