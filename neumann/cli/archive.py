@@ -25,6 +25,7 @@ from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
+from neumann.cli.http_client import describe_cluster
 from neumann.cli.options import (
     ArchiveOptions,
     archive_options,
@@ -263,7 +264,7 @@ def archive_check(call: Call, archive: ArchiveOptions, begin: bool) -> None:
 
 def _check_no_other_cluster(call: Call, files: Files, directory: str) -> None:
     """WrongHistory if another cluster has archived there: a second one would spoil its archive."""
-    own = call.node.get("/admin/cluster").body["cluster_id"]
+    own = describe_cluster(call.node.get).body["cluster_id"]
     remedy = "give each cluster its own directory, in archive_command and here; archiving was not started"
     owners = Catalog(files, directory).cluster_ids()
     require_own(directory, owners, bytes.fromhex(own), remedy, is_archiving=False)

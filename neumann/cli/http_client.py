@@ -10,7 +10,7 @@ import http.client
 import json
 import socket
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
@@ -46,6 +46,14 @@ def _target(path: str, params: Mapping[str, object]) -> str:
         {name: json.dumps(one) if isinstance(one, bool) else one for name, one in params.items()}
     )
     return f"{path}?{query}" if query else path
+
+
+def describe_cluster(get: Callable[[str, Mapping[str, object]], Reply]) -> Reply:
+    """GET /admin/cluster without the count of rows, which outlasts the timeout in a large store."""
+    try:
+        return get("/admin/cluster", {"count": False})
+    except BadInput:  # a node before release 0.4.0 does not know the flag
+        return get("/admin/cluster", {})
 
 
 class Endpoint:

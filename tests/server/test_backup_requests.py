@@ -11,7 +11,9 @@ from neumann.backup.remote import RemoteCluster
 from neumann.backup.repository import CLUSTER
 from neumann.backup.take import take_backup
 from neumann.cli.backups.backup import _over_http
-from neumann.cli.http_client import Endpoint
+from neumann.cli.call import Call
+from neumann.cli.http_client import Endpoint, describe_cluster
+from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.backup import back_up
 from neumann.node import counting
 from neumann.node.admin import OPERATIONS
@@ -80,3 +82,19 @@ async def test_a_node_that_refuses_the_flags_is_backed_up(web, repository, monke
     run = web.node.admin.run
     monkeypatch.setattr(web.node.admin, "run", partial(run, count=True, wait=True))
     assert (await back_up_by_rpc(web, repository)).rows == 3
+
+
+async def test_an_export_gets_the_time_without_a_count(web, repository, monkeypatch):
+    """Bug: one expiring row made the export of any table read the whole store in one request."""
+    counted, count = [], View.count
+    monkeypatch.setattr(View, "count", lambda view: counted.append(view) or count(view))
+    source = NodeRows(Call(web.url, None, "text", None, None, 60.0, True))
+    now_ns, restores = await asyncio.to_thread(source.time)
+    assert now_ns and not restores and not counted
+
+
+async def test_a_node_that_refuses_the_flag_is_described(web, repository):
+    def get_with_unknown_flags(path, params):
+        return Endpoint(web.url, timeout_s=60).get(path, {f"unknown_{name}": False for name in params})
+
+    assert (await asyncio.to_thread(describe_cluster, get_with_unknown_flags)).body["rows"] == 3

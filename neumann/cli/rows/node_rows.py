@@ -10,12 +10,13 @@ import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 from neumann.archive.targets import parse_time
 from neumann.cli.call import Call
-from neumann.cli.http_client import Reply
+from neumann.cli.http_client import Reply, describe_cluster
 from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.limits import COMMAND_BYTES_MAX
 from neumann.format.times import NS_PER_S
@@ -71,7 +72,7 @@ class NodeRows:
 
     def time(self) -> SourceTime:
         """The node's clock counts; the local one only adds the fraction of a second."""
-        reply = self._request("GET", "/admin/cluster")
+        reply = describe_cluster(partial(self._request, "GET"))
         date_ns = int(parsedate_to_datetime(reply.headers["date"]).timestamp()) * NS_PER_S
         forks = [one for one in reply.body["history"] if one["parent"] and one["fork_time"]]
         restores = [(parse_time(one["fork_time"]), parse_time(one["created"])) for one in forks]
