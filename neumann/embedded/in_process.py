@@ -18,7 +18,15 @@ from neumann.config import Config, NodeConfig
 from neumann.embedded.options import not_open
 from neumann.env.identity import process_id
 from neumann.env.io_thread import interrupted
-from neumann.errors import InUse, NeumannError, NotLeader, OutcomeUnknown, StorageFailed, Unavailable
+from neumann.errors import (
+    BadInput,
+    InUse,
+    NeumannError,
+    NotLeader,
+    OutcomeUnknown,
+    StorageFailed,
+    Unavailable,
+)
 from neumann.format import command
 from neumann.format.status import Status
 from neumann.machine.outcome import index_of
@@ -149,6 +157,8 @@ class EmbeddedStore(Store):
 
     async def write(self, raw: bytes) -> int:
         """Commit one encoded command (format/command.py); returns its index."""
+        if not isinstance(raw, bytes | bytearray | memoryview):  # the proposer would stop the node
+            raise BadInput(f"an encoded command must be bytes, not {type(raw).__name__}")
         if self._starting_watches:
             await self._await_watches()
         return await self._commit(raw)

@@ -292,3 +292,12 @@ async def test_concurrent_writes_above_the_limit_are_refused(tmp_path):
         assert 750 < written < 850 and all(isinstance(one, BackPressure) for one in results[written:])
         assert len([row async for row in db.scan("t")]) == written
         await db.put("t", "later", 1)
+
+
+async def test_a_command_that_is_not_bytes_is_refused(tmp_path):
+    """Bug: a text stopped the node, and its writer waited for the whole timeout."""
+    async with neumann.open(tmp_path) as db:
+        for raw in ("text", [1], (1, 2), None):
+            with pytest.raises(BadInput):
+                await db.write(raw)
+        assert await db.put("t", "k", 1)
