@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from neumann.env.identity import process_id
 from neumann.env.threads import check_gevent, start_thread
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 
@@ -44,17 +45,24 @@ class LoopThread:
         self._runs: set[Reply[Any]] = set()
         self.calls: set[Reply[Any]] = set()
         """The replies that threads wait for in `call`; read only."""
-        self._thread = threading.Thread(target=self.loop.run_forever, name=name, daemon=True)
+        self._runs_in: int | None = process_id()
+        self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         try:
             start_thread(self._thread)
         except Unavailable:
             self.loop.close()
             raise
 
+    def _run_loop(self) -> None:
+        try:
+            self.loop.run_forever()
+        finally:
+            self._runs_in = None
+
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs. It does not in a forked child, and its loop must not be touched there."""
-        return self._thread.is_alive()
+        return self._runs_in == process_id()  # before Python 3.13, Ctrl-C in Thread.is_alive makes that False
 
     @property
     def is_current(self) -> bool:

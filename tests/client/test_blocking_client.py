@@ -309,3 +309,26 @@ def test_ctrl_c_at_any_point_leaves_the_connection_free(node, monkeypatch):
         monkeypatch.undo()
         assert point > 10
     gc.collect()
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_ctrl_c_does_not_make_the_store_believe_in_a_fork(tmp_path, shared):
+    def interrupt(frame, event, _):
+        is_check = frame.f_globals["__name__"] in ("threading", "neumann.env.loop_thread")
+        if is_check and event in ("call", "c_return") and next(points) == point:
+            raise KeyboardInterrupt
+
+    with neumann.sync.open(tmp_path, shared=shared, timeout_s=60) as db:
+        thread = db._running_thread()
+        for point in count():
+            points = count()
+            try:
+                sys.setprofile(interrupt)
+                db._running_thread()
+                break
+            except KeyboardInterrupt:
+                pass
+            finally:
+                sys.setprofile(None)
+            assert db.put("t", "a", point) == db.get("t", "a").revision
+        assert point and db._running_thread() is thread
