@@ -59,16 +59,22 @@ class BlockingConnection:
 
     def call(self, method: str, params: Sequence[object], deadline_s: float) -> Any:
         """Return the result, or raise the server's error. OutcomeUnknown if there is no response, or if it is
-        incomplete at `deadline_s` on the monotonic clock."""
+        still on its way at `deadline_s` on the monotonic clock."""
         self._last_id = call_id = self._last_id + 1
         request = self._pack((rpc.REQUEST, call_id, method, params))
         self.is_usable = False
         try:
             self._socket.sendall(request, self._flags)
             while (response := next(self._unpacker, None)) is None:
-                if time.monotonic() > deadline_s:
-                    raise TimeoutError("timed out")
-                if not (data := self._socket.recv(_RECEIVE_BYTES)):
+                try:
+                    if time.monotonic() > deadline_s:
+                        raise TimeoutError("timed out")
+                    data = self._socket.recv(_RECEIVE_BYTES)
+                except TimeoutError as timeout:  # a signal handler may have used up the time
+                    if is_from_signal_handler(timeout):
+                        raise
+                    data = self._receive_now()
+                if not data:
                     raise ConnectionResetError("the server closed the connection")
                 self._unpacker.feed(data)
             _, response_id, error, result = response
@@ -82,6 +88,14 @@ class BlockingConnection:
         if error is not None:
             raise rpc.error_from_wire(error)
         return result
+
+    def _receive_now(self) -> bytes:
+        """What has arrived already; OSError if that is nothing."""
+        timeout_s = self._socket.gettimeout()
+        self._socket.settimeout(0)
+        data = self._socket.recv(_RECEIVE_BYTES)
+        self._socket.settimeout(timeout_s)
+        return data
 
     def interrupt(self) -> None:
         """End the call in flight, and all later ones."""

@@ -7,6 +7,7 @@ import gc
 import signal
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count, islice
@@ -237,6 +238,30 @@ def test_the_error_of_a_signal_handler_reaches_the_caller(proxy, kind):
             with pytest.raises(kind):
                 db.get("t", "warm")
             assert db.get("t", "warm").value == 0
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_a_response_that_came_during_a_long_signal_handler_counts(proxy):
+    handling, responded = threading.Event(), threading.Event()
+
+    def handler(*_):
+        handling.set()
+        assert responded.wait(60)
+        time.sleep(db._store._timeout_s)  # the call's time is up, whatever the load
+
+    def interrupt():
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        asyncio.get_running_loop().call_soon(responded.set)
+        return not handling.wait(60)
+
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with connected(proxy.address) as db:
+            db._store._timeout_s, proxy.next_response = 2.0, interrupt
+            revision = db.put("t", "handled", 1)
+            db._store._timeout_s = 60
+            assert handling.is_set() and db.get("t", "handled").revision == revision
     finally:
         signal.signal(signal.SIGUSR1, previous)
 
