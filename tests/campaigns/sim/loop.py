@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -393,7 +394,16 @@ class SimLoop:
 def _dispose(task: asyncio.Task[Any]) -> None:
     """End a task without running the loop: its `finally` blocks run, and their errors are dropped."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]
-    coroutine = task.get_coro()
-    if not task.done() and coroutine is not None:
+    if not task.done():
+        _close(task.get_coro())
+
+
+def _close(coroutine: object) -> None:
+    """Innermost first, and again after each `await` in a `finally` block. Otherwise such a coroutine stays
+    suspended until the garbage collector finds it."""
+    for _ in range(100):  # one that swallows GeneratorExit in a loop would never end
+        if not inspect.iscoroutine(coroutine) or coroutine.cr_frame is None:
+            return
+        _close(coroutine.cr_await)
         with contextlib.suppress(BaseException):
             coroutine.close()

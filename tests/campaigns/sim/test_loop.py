@@ -258,3 +258,29 @@ def test_a_closed_loop_starts_nothing_any_more() -> None:
         loop.close()
         gc.collect()
     assert seen == ["closed"]
+
+
+def test_a_closed_loop_ends_coroutines_that_await_in_their_cleanup() -> None:
+    """Bug: they stayed suspended, and the garbage collector failed a later test with their errors."""
+    ended = []
+
+    async def work(depth: int) -> None:
+        try:
+            try:
+                await (work(depth - 1) if depth else asyncio.sleep(3600))
+            finally:
+                await asyncio.sleep(1)
+        finally:
+            ended.append(depth)
+
+    async def main() -> None:
+        asyncio.get_running_loop().create_task(work(2))
+        await asyncio.sleep(1)
+
+    gc.disable()
+    try:
+        with SimLoop() as loop:
+            loop.run(main())
+        assert ended == [0, 1, 2]
+    finally:
+        gc.enable()
