@@ -191,8 +191,8 @@ class Raft:
             self._follow(self._state.term, "", "no response from a majority in an election timeout")
 
     def skip_tick(self) -> bool:
-        """Call this after `tick`, if at all. If it returns True, leave out the next tick."""
-        return self._election.skip_tick()
+        """Call this at most once after each `tick`. If it returns True, leave out the next tick."""
+        return (self._leadership or self._election).skip_tick()
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
         """Take a message from `sender`, a node id; `incarnation` says exactly which start of it."""

@@ -44,7 +44,7 @@ class Leadership:
         self._heartbeat_ticks = 0
         self._window_ticks = 0
         self._window_round = 1
-        self._commit_due = self._commit_ticked = 0
+        self._commit_due = self._commit_ticked = self._idle_index = 0
         self._work = True
         self._last_majority: list[str] = []
         self._replied_last: list[str] = []
@@ -94,6 +94,7 @@ class Leadership:
         """One tick. False if a majority has not replied within an election timeout."""
         config = self._state.config
         self._commit_due, self._commit_ticked = self._commit_ticked, self._state.commit_index
+        self._idle_index = self._commit_due
         self._heartbeat_ticks += 1
         if self._heartbeat_ticks >= config.heartbeat_ticks:
             self._heartbeat_ticks = 0
@@ -108,6 +109,21 @@ class Leadership:
             if not self._has_quorum():
                 return False
             self._window_round = self._round + 1
+        return True
+
+    def skip_tick(self) -> bool:
+        """Count the next tick in advance, if it would only count, and the whole log was committed a tick
+        ago."""
+        state = self._state
+        if (
+            self.transferring
+            or self._idle_index != state.log.last.index
+            or self._heartbeat_ticks + 1 >= state.config.heartbeat_ticks
+            or self._window_ticks + 1 >= state.config.election_ticks
+        ):
+            return False
+        self._heartbeat_ticks += 1
+        self._window_ticks += 1
         return True
 
     def _has_quorum(self) -> bool:

@@ -62,8 +62,8 @@ from neumann.wal import Synced
 log = logging.getLogger(__name__)
 
 _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
-"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so a follower skips every
-second one while it hears its leader."""
+"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
+one while nothing happens."""
 _HAND_OVER_POLL_S = 0.01
 _STALLED_TIMEOUTS = 10
 _HOLD_S = 0.005
@@ -354,22 +354,30 @@ class Replica(Context):
         if self._has_missed_ticks:
             self._stalled_index = self.raft.last.index
         has_stalled, self._ticked_ns = self.has_stalled, self.env.clock.elapsed_ns()
-        with self.fail_on_error:
-            if has_stalled and self.raft.role == "leader":
-                log.warning("this process stalled for an election timeout: starting a new term")
-                self.raft.step_down("its process stalled")
-            self.raft.tick()
-            self._due_s = now_s + self._tick_s * (2 if self.raft.skip_tick() else 1)
-            self._timer = loop.call_at(self._due_s, self._tick)
-            if why := self._stalls.tick():
-                log.error("%s: handing over leadership", why)
-                self.raft.step_down(why)
-            if self.leads:
-                self.duties.check(ticked=True)
-                self.expiry.check()
-                self.archiving.break_if_due()
-            self.update_page()
-            self.pump()
+        self._due_s = now_s + self._tick_s
+        try:
+            with self.fail_on_error:
+                self._on_tick(has_stalled)
+                if not self._stalls.is_counting and self.raft.skip_tick():
+                    self._due_s += self._tick_s
+        finally:  # also after KeyboardInterrupt
+            if not self.has_ended:
+                self._timer = loop.call_at(self._due_s, self._tick)
+
+    def _on_tick(self, has_stalled: bool) -> None:
+        if has_stalled and self.raft.role == "leader":
+            log.warning("this process stalled for an election timeout: starting a new term")
+            self.raft.step_down("its process stalled")
+        self.raft.tick()
+        if why := self._stalls.tick():
+            log.error("%s: handing over leadership", why)
+            self.raft.step_down(why)
+        if self.leads:
+            self.duties.check(ticked=True)
+            self.expiry.check()
+            self.archiving.break_if_due()
+        self.update_page()
+        self.pump()
 
     # --- events ----------------------------------------------------------------------------------
 
@@ -572,15 +580,22 @@ class Stalls:
             self._full_disk: "its disk is full, and a majority's are not",
         }
 
+    @property
+    def is_counting(self) -> bool:
+        """Whether any work was waiting at the last tick."""
+        return bool(self._positions)
+
     def tick(self) -> str:
         """Why this leader has to step down now, or ""."""
         if self._raft.role != "leader" or len(self._raft.voters) < 2:
             self._positions.clear()
             return ""
         for work, text in self._texts.items():
-            position = work()
+            if (position := work()) is None:
+                self._positions.pop(work, None)
+                continue
             before, ticks = self._positions.get(work, (None, 0))
-            ticks = ticks + 1 if position is not None and position == before else 0
+            ticks = ticks + 1 if position == before else 0
             self._positions[work] = (position, ticks)
             if ticks > self._limit_ticks:
                 return f"{text} for {_STALLED_TIMEOUTS} election timeouts"

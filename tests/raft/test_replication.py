@@ -266,6 +266,39 @@ def test_a_message_carries_the_commit_index_if_no_frame_did_for_a_tick() -> None
     assert world["b"].commit_index == world["c"].commit_index == frame.header.last_index
 
 
+def _heartbeats_and_end(*, skips: bool) -> tuple[list[int], int, int]:
+    """Of an idle leader whose followers fall silent: the ticks with a message, that of its step-down, and how
+    many it skipped."""
+    world = World()
+    world.elect("a")
+    world.propose("a")
+    world.settle()
+    core, now, skipped, sent = world["a"], 0, 0, []
+    while core.role == "leader":
+        now += 1
+        core.tick()
+        sent += [now] if _sent(core, "b") else []
+        if skips and core.skip_tick():
+            now, skipped = now + 1, skipped + 1
+    return sent, now, skipped
+
+
+def test_skipped_ticks_delay_no_heartbeat_and_no_step_down() -> None:
+    *expected, _ = _heartbeats_and_end(skips=False)
+    *actual, skipped = _heartbeats_and_end(skips=True)
+    assert actual == expected and skipped > 0
+
+
+def test_a_leader_with_new_entries_skips_no_tick() -> None:
+    world = World()
+    world.elect("a")
+    for _ in range(ELECTION_TICKS):
+        world.propose("a")
+        world.settle()
+        world.tick("a")
+        assert not world["a"].skip_tick()
+
+
 def test_while_frames_flow_no_other_message_carries_the_commit_index() -> None:
     core = _leader([])
     take(core)
