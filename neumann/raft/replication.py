@@ -5,8 +5,8 @@
   5.4.2).
 * Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and replies repeat the
   number. A round that a majority acknowledged confirms reads; it is also the contact that check-quorum wants.
-* The next frames carry the commit index to the followers. If no frames follow, a message of its own does so a
-  tick or two later; while frames flow there is no such message.
+* The next frames carry the commit index to the followers. If no frames follow, a message of its own does so
+  within three ticks; while frames flow there is no such message.
 * With `config.holds_back`, a majority that has just committed something gets the next frames at once, and the
   other members get them with `send_held` or the next heartbeat. If one of the majority is slow, the others
   reply before it and replace it. A round for reads spares the others too, if they lack nothing else.

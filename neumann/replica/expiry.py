@@ -118,6 +118,11 @@ class Expiry:
         if ripe:
             self._look_at(ripe)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether due records wait for a later `check`. Meaningful only on a leader."""
+        return bool(self._due) and self._due[0].at_ns <= self._clock.elapsed_ns()
+
     async def catch_up(self) -> None:
         """On a node without ports, wait until the rows that are overdue now are deleted.
 

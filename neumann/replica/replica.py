@@ -358,7 +358,8 @@ class Replica(Context):
         try:
             with self.fail_on_error:
                 self._on_tick(has_stalled)
-                if not self._stalls.is_counting and self.raft.skip_tick():
+                is_busy = self._stalls.is_counting or (self.expiry.is_behind and self.leads)
+                if not is_busy and self.raft.skip_tick():
                     self._due_s += self._tick_s
         finally:  # also after KeyboardInterrupt
             if not self.has_ended:
