@@ -36,7 +36,6 @@ class ChangeLog:
         self._logged: dict[str, object] = {}
         self._pending: dict[str, tuple[object, int]] = {}
         self._round = 0
-        self._responding: set[str] = set()
 
     async def run(self) -> None:
         """Sample the node and probe its peers until cancelled."""
@@ -67,17 +66,16 @@ class ChangeLog:
         for peer, result in (await host.formation.probe_each(peers)).items():
             subject = f"peer {peer}"
             if isinstance(result, Problem):
-                self._responding.discard(peer)
                 if self._has_changed(subject, result.step, _FAILED_PROBES):
                     log.warning("peer %s", result.cause)
             else:
-                self._responding.add(peer)
                 was_unreachable = self._logged.get(subject)
                 if self._has_changed(subject, "", 1) and was_unreachable:
                     log.warning("peer %s at %s responds again", peer, peers[peer])
 
     def _is_due(self, replica: Replica, peer: str) -> bool:
-        if peer not in self._responding or not replica.raft.leader:
+        failed_step, _ = self._pending.get(f"peer {peer}", ("never probed", 0))
+        if failed_step or not replica.raft.leader:
             return True
         is_heard = peer in status.heard_lately(replica) if replica.leads else peer == replica.raft.leader
         return self._round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
