@@ -59,7 +59,7 @@ class BlockingConnection:
 
     def call(self, method: str, params: Sequence[object], deadline_s: float) -> Any:
         """Return the result, or raise the server's error. OutcomeUnknown if there is no response, or if it is
-        still on its way at `deadline_s` on the monotonic clock."""
+        still in flight at `deadline_s` on the monotonic clock."""
         self._last_id = call_id = self._last_id + 1
         request = self._pack((rpc.REQUEST, call_id, method, params))
         self.is_usable = False

@@ -62,7 +62,8 @@ class LoopThread:
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs. It does not in a forked child, and its loop must not be touched there."""
-        return self._runs_in == process_id()  # before Python 3.13, Ctrl-C in Thread.is_alive makes that False
+        # Not Thread.is_alive: before Python 3.13, Ctrl-C inside it marks a running thread as stopped.
+        return self._runs_in == process_id()
 
     @property
     def is_current(self) -> bool:
