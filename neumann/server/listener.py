@@ -13,6 +13,7 @@ import errno
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 
 from neumann.config import split_address
 from neumann.env.tls import Tls
@@ -89,7 +90,12 @@ class Listener:
                 return
             task = loop.create_task(self._enter(accepted, str(peer[0]) if peer else ""))
             self._entering[task] = loop.time()
-            task.add_done_callback(lambda ended: self._entering.pop(ended, None))
+            task.add_done_callback(partial(self._free_slot, accepted))
+
+    def _free_slot(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
+        """`_enter` cannot close the socket itself: a task that is cancelled early never runs."""
+        self._entering.pop(task, None)
+        accepted.close()
 
     def _pause(self, listening: socket.socket) -> None:
         """Stop accepting briefly, so that the loop does not spin on `_accept`."""
@@ -111,21 +117,18 @@ class Listener:
                 first = await _first_byte(accepted) if certificates.mode != "off" else b""
                 is_encrypted = first == _TLS_BEGINS
                 if certificates.mode == "require" and not is_encrypted:
-                    accepted.close()
                     if first:  # a port probe sends nothing
                         self._rejected(host, ConnectionError("the client does not use TLS"))
                     return
+                # From here on, only the transport may close the descriptor, which the event loop watches.
+                owned = socket.socket(accepted.family, accepted.type, accepted.proto, accepted.detach())
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    self.make, accepted, ssl=certificates.server if is_encrypted else None
+                    self.make, owned, ssl=certificates.server if is_encrypted else None
                 )
         except ssl.SSLError as error:
-            accepted.close()
             self._rejected(host, error)
-        except (OSError, TimeoutError):  # it went away, or sent nothing
-            accepted.close()
-        except BaseException:
-            accepted.close()
-            raise
+        except (OSError, TimeoutError):
+            pass  # it went away, or sent nothing
 
 
 def check_bindable(key: str, address: str) -> None:

@@ -1,11 +1,17 @@
 """A port bounds the connections that have not said yet whether they speak TLS."""
 
 import asyncio
+import gc
 import select
 import socket
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
-from neumann.env.tls import Certificates, Tls
+import pytest
+import uvloop
+
+from neumann.cli.certificates import create_certificates
+from neumann.config import SecurityConfig
+from neumann.env.tls import Certificates, Tls, client_context, tls_of
 from neumann.server import listener as listen
 
 
@@ -23,3 +29,63 @@ async def test_each_silent_connection_beyond_the_bound_ends_another(free_ports):
         async with asyncio.timeout(listen._ENTERING_S / 2):
             while len(ended.poll(0)) != 100:
                 await asyncio.sleep(0.01)
+
+
+class Closer(asyncio.Protocol):
+    """Ends its connection at the first request."""
+
+    def __init__(self, connected):
+        self.connected = connected
+
+    def connection_made(self, transport):
+        self.transport = transport
+        self.connected.add(self)
+
+    def connection_lost(self, error):
+        self.connected.discard(self)
+
+    def data_received(self, data):
+        self.transport.close()
+
+
+async def visit(port, context):
+    """Send a request, and wait until the connection ends."""
+    with suppress(OSError):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        with closing(writer):
+            writer.write(b"?")
+            await reader.read()
+        await writer.wait_closed()
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("kind", ["plain", "tls", "failed handshake"])
+def test_closing_at_any_step_of_a_new_connection_leaks_nothing(tmp_path, free_ports, run, kind):
+    """Bugs: a socket whose task had not started stayed open, and one that a transport owned was closed."""
+    create_certificates(str(tmp_path), ["n1=127.0.0.1"])
+    tls = tls_of(SecurityConfig("accept", *(f"{tmp_path}/{name}" for name in ("n1.pem", "n1.key", "ca.pem"))))
+    context = {"plain": None, "tls": tls.now.client, "failed handshake": client_context("")}[kind]
+    errors = []
+
+    async def close_after(steps):
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append((steps, error)))
+        [port], connected = free_ports(1), set()
+        with closing(listen.Listener(lambda: Closer(connected), tls, 400)) as listener:
+            await listener.open(f"127.0.0.1:{port}")
+            client = asyncio.create_task(visit(port, context))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            was_served = client.done()
+        async with asyncio.timeout(20):
+            await client
+            while context and connected:  # a TLS shutdown takes a round trip
+                await asyncio.sleep(0.001)
+        for _ in range(10):  # transports close their sockets in later callbacks
+            await asyncio.sleep(0)
+        return was_served
+
+    steps = 0
+    while not run(close_after(steps)):
+        steps += 1
+    gc.collect()  # an unclosed socket or transport warns, which fails the test
+    assert steps > 3 and not errors
