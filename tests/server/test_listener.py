@@ -78,7 +78,8 @@ def test_closing_at_any_step_of_a_new_connection_leaks_nothing(tmp_path, free_po
             was_served = client.done()
         async with asyncio.timeout(20):
             await client
-            while context and connected:  # a TLS shutdown takes a round trip
+            # A TLS connection needs a round trip to close. uvloop may not report the end of a plain one.
+            while context and connected:
                 await asyncio.sleep(0.001)
         for _ in range(10):  # transports close their sockets in later callbacks
             await asyncio.sleep(0)
