@@ -11,6 +11,7 @@ It cuts off only a torn batch above the sync mark, and corruption that a voting 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import ExitStack
 from typing import NamedTuple
@@ -53,16 +54,25 @@ async def open_with_repair(
     """Run `open_replica` in the I/O thread. Replace corrupt tables with copies from `peers`, which are
     addresses."""
     repair = Repair(env, paths, metrics, peers)
+    files = ExitStack()
+
+    def open_files() -> DurableState:
+        opened = open_replica(env.disk, paths, config, env.clock.wall_ns())
+        for file in (opened.vote_file, opened.mark_file, opened.wal):
+            files.callback(file.close)
+        return opened
+
     try:
         while True:
             try:
-                opened: DurableState = await io_thread.run(
-                    lambda: open_replica(env.disk, paths, config, env.clock.wall_ns())
-                )
+                opened: DurableState = await io_thread.run(open_files)
                 return opened
             except Corrupt as error:
                 if not await repair.repair_file(error):
                     raise
+    except asyncio.CancelledError:  # the thread goes on, and nobody takes its result
+        await io_thread.run(files.close)
+        raise
     finally:
         await repair.stop()
 

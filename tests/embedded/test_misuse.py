@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
 import signal
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.env import local
+from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, InUse
 from tests.embedded.test_in_process import run
 from tests.support.apps import node_pid, until
@@ -54,6 +57,40 @@ async def test_a_cancelled_close_releases_the_directory(tmp_path, turns):
     await asyncio.wait([closing])
     async with neumann.open(tmp_path) as db:
         assert (await db.get("t", "k")).value == 1
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_a_cancelled_open_leaves_no_file_open(tmp_path, monkeypatch, is_new):
+    """It is cancelled during each piece of work that it gives to an I/O thread."""
+    submit = RealIoThread.submit
+
+    def submit_and_cancel(*arguments):
+        submit(*arguments)
+        if next(submitted) == step:
+            opening.cancel()
+
+    for step in itertools.count():
+        path, submitted = tmp_path / str(step), itertools.count()
+        if not is_new:
+            async with neumann.open(path) as db:
+                await db.put("t", "old", 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(RealIoThread, "submit", submit_and_cancel)
+            opening = asyncio.ensure_future(neumann.open(path))
+            await asyncio.wait([opening])
+        if not opening.cancelled():
+            await opening.result().close()
+            break
+        async with neumann.open(path) as db:
+            assert [row.key async for row in db.scan("t")] == ([] if is_new else ["old"])
+        assert not [file for file in open_files() if file.startswith(f"{path}/")], step
+    assert step > 1
+
+
+def open_files():
+    for fd in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):  # closed since the listing
+            yield os.readlink(f"/proc/self/fd/{fd}")
 
 
 def test_an_empty_path_is_refused(tmp_path, monkeypatch):
