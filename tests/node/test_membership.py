@@ -101,10 +101,9 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         shutil.rmtree(config.node.data_dir)
         raft = _replica_of(leader).raft
         before = raft.configuration_index
-        await until(lambda: _verdict(leader)[0] == "DEGRADED", "one is missed")
-        assert _verdict(leader)[1] == (
-            f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
-        )
+        # After a stall of this process, the leader briefly misses the other follower too.
+        reason = f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
+        await until(lambda: _verdict(leader) == ("DEGRADED", reason), "only that one is missed")
         assert [one.step for one in status.verdict(_replica_of(leader), None).problems] == ["contact"]
         again = await start(config)
         running.append(again)
