@@ -19,7 +19,7 @@ import json
 import string
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import compress, islice, repeat
 from typing import Any
 
 from neumann.errors import BadInput
@@ -39,6 +39,7 @@ Interrupt = Callable[[], None]
 _PLAIN = "value"
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
+_SQL_TYPES = frozenset({str, float, bytes, type(None)})
 
 
 def fold(name: str) -> str:
@@ -65,31 +66,29 @@ def fields_of(packed: bytes | None) -> dict[str, Any]:
 
 
 def cell(value: Any) -> SqlValue:
-    """A field's value for SQLite."""
-    match value:
-        case str() | None | float() | bytes():
-            return value
-        case bool():
-            return int(value)
-        case int():
-            if value < 2**63:  # MessagePack has none below
-                return value
-            raise BadInput(
-                f"a row has the integer {value}, which is beyond the 64 bits of SQL",
-                remedy="leave that row or field out of the query; get and scan show it",
-            )
+    """A field's value for SQLite. HOT PATH: a `match` on classes costs several times as much."""
+    kind = type(value)
+    if kind in _SQL_TYPES or (kind is int and value < 2**63):  # MessagePack has none below -2**63
+        return value  # type: ignore[no-any-return]
+    if kind is bool:
+        return int(value)
+    if kind is int:
+        raise BadInput(
+            f"a row has the integer {value}, which is beyond the 64 bits of SQL",
+            remedy="leave that row or field out of the query; get and scan show it",
+        )
     return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
 
 
 def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
-    """Those of these fixed columns that one of the values has as a field. Decodes only likely values."""
-    packed = [(column, pack_value(column)) for column in columns]
-    return {
-        column
-        for value in values
-        for column, name in packed
-        if value and name in value.lower() and column in map(fold, fields_of(value))
-    }
+    """Those of these fixed columns that one of the values has as a field. HOT PATH: it decodes only values
+    that contain the name, and finds them without a Python loop."""
+    present, hidden = list(filter(None, values)), set()
+    for column in columns:
+        counts = map(bytes.count, map(bytes.lower, present), repeat(pack_value(column)))
+        if any(column in map(fold, fields_of(value)) for value in compress(present, counts)):
+            hidden.add(column)
+    return hidden
 
 
 def find_fields(view: View, table: str, folds: Collection[str], check: Interrupt) -> list[str] | None:

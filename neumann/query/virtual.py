@@ -284,9 +284,12 @@ class Cursor:
         """The field as the statement spells it, else as it is known, else one that differs in case."""
         if self._fields is None:
             self._fields = fields_of(self._rows.values[self._position])
+        words = self._table.spellings[number]
+        if len(words) == 1 and words[0] in self._fields:  # HOT PATH: the usual case
+            return self._fields[words[0]]
         spelling = self._table.fields[number]
-        if self._table.spellings[number]:
-            present = [word for word in self._table.spellings[number] if word in self._fields]
+        if len(words) > 1:
+            present = [word for word in words if word in self._fields]
             if len(present) > 1:
                 raise SameName(())
             spelling = present[0] if present else spelling
