@@ -100,7 +100,8 @@ class SimStore(Store):
         raise NotImplementedError
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """End the retries of lock releases, as a real store does."""
+        await self._background.drain()
 
 
 class Worker:
@@ -126,6 +127,7 @@ class Worker:
             except (*NOT_READ, ConditionFailed, LockLost, TimeoutError):
                 await asyncio.sleep(AFTER_FAILURE_S)
             await asyncio.sleep(self._random.expovariate(1 / think_s()))
+        await self._store.close()
 
     async def _let_expire(self) -> None:
         random, key = self._random, f"k{self._random.randrange(_KEY_COUNT)}"

@@ -26,6 +26,8 @@ from tests.campaigns.sim.scenario import Report
 FRESH_SEEDS = 6
 LOST_PAGES_SEED = 21
 """After a restart, a node trusted pages that a failed fsync had lost, and a committed entry was gone."""
+LATE_RELEASE_SEED = 930248
+"""A lock release outlived its worker and a restore, and was checked against the old timeline's log."""
 
 
 def check(report: Report) -> None:
@@ -34,7 +36,7 @@ def check(report: Report) -> None:
     assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
 
 
-@pytest.mark.parametrize("seed", [LOST_PAGES_SEED])
+@pytest.mark.parametrize("seed", [LOST_PAGES_SEED, LATE_RELEASE_SEED])
 def test_a_seed_that_failed_once(seed: int) -> None:
     check(scenario.run(seed))
 
