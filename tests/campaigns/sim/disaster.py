@@ -143,6 +143,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
         block_bytes=config.store.block_bytes,
         segment_bytes=config.wal.segment_bytes_max,
     )
+    archived_at_first = world.archive.last.index
     while True:
         process = machine.power_on()
         env = machine.env(process)
@@ -170,7 +171,8 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
             continue
         machine.exit()
         machine.disk.heal()
-        _check(request.target, report, archived)
+        # `already`: an attempt that crashed made the result. The plan's notes name what was archived since.
+        _check(request.target, report, archived_at_first if report.already else archived)
         return report
 
 

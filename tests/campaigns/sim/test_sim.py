@@ -28,6 +28,8 @@ LOST_PAGES_SEED = 21
 """After a restart, a node trusted pages that a failed fsync had lost, and a committed entry was gone."""
 LATE_RELEASE_SEED = 930248
 """A lock release outlived its worker and a restore, and was checked against the old timeline's log."""
+RESUMED_RESTORE_SEED = 940379
+"""A restore crashed in its swap, and its result was checked against what was archived afterwards."""
 
 
 def check(report: Report) -> None:
@@ -36,7 +38,7 @@ def check(report: Report) -> None:
     assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
 
 
-@pytest.mark.parametrize("seed", [LOST_PAGES_SEED, LATE_RELEASE_SEED])
+@pytest.mark.parametrize("seed", [LOST_PAGES_SEED, LATE_RELEASE_SEED, RESUMED_RESTORE_SEED])
 def test_a_seed_that_failed_once(seed: int) -> None:
     check(scenario.run(seed))
 
