@@ -64,7 +64,7 @@ def test_a_job_without_credentials_leaves_the_restart_to_the_worker(tmp_path):
             data, before="import os; os.environ.pop('AWS_SECRET_ACCESS_KEY', '')", **settings
         ).opened() as job,
     ):
-        worker.process.send_signal(signal.SIGSTOP)
+        worker.freeze()
         os.kill(node_pid(data), signal.SIGKILL)
         until(lambda: not is_running(data), "the node process has ended")
         time.sleep(0.2)  # a head start for the job
@@ -77,7 +77,7 @@ def test_a_job_without_credentials_leaves_the_restart_to_the_worker(tmp_path):
 
 def test_a_script_does_not_take_the_directory_while_the_node_restarts(tmp_path):
     with App(tmp_path, shared=True).opened() as worker:
-        worker.process.send_signal(signal.SIGSTOP)
+        worker.freeze()
         os.kill(node_pid(tmp_path), signal.SIGKILL)
         until(lambda: not is_running(tmp_path), "the node process has ended")
         threading.Timer(0.5, worker.process.send_signal, [signal.SIGCONT]).start()
@@ -205,7 +205,7 @@ def test_the_node_uploads_at_once(tmp_path, ending):
         try:
             app("db.put('t', 'first', 1), db.wait_protected(), db.put('t', 'the last', 1)")
             if ending == "node terminated":
-                app.process.send_signal(signal.SIGSTOP)  # it must not restart the node
+                app.freeze()  # it must not restart the node
                 os.kill(pid, signal.SIGTERM)
             else:
                 app.process.terminate()
@@ -241,7 +241,7 @@ def test_a_store_that_another_application_has_open_is_not_replaced(tmp_path, nod
         other.put("t", "k", 1)
     with App(data, shared=True).opened() as app:  # without rows, the directory would count as empty
         if node == "killed":
-            app.process.send_signal(signal.SIGSTOP)
+            app.freeze()
             os.waitpid(app.process.pid, os.WUNTRACED)
             os.kill(node_pid(data), signal.SIGKILL)
         with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import json
+import os
+import signal
 import subprocess
 import sys
 import time
@@ -51,6 +53,11 @@ class App:
     def __exit__(self, *_):
         self.process.kill()
         self.process.communicate()
+
+    def freeze(self):
+        """Wait until all threads have stopped. They run on after SIGSTOP until one of them takes it."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
     def reply(self):
         return json.loads(self.process.stdout.readline())
