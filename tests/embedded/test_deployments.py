@@ -242,7 +242,6 @@ def test_a_store_that_another_application_has_open_is_not_replaced(tmp_path, nod
     with App(data, shared=True).opened() as app:  # without rows, the directory would count as empty
         if node == "killed":
             app.freeze()
-            os.waitpid(app.process.pid, os.WUNTRACED)
             os.kill(node_pid(data), signal.SIGKILL)
         with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:
             assert new.get("t", "k") is None and not list(data.glob("aside/*"))
