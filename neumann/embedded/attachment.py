@@ -162,6 +162,11 @@ class Attachment:
         is_starting = self.state == STARTING and self.failure is None and not self.has_ended
         return self._is_upload_due and is_starting and self.silent_s < CLOSE_S
 
+    @property
+    def final_error(self) -> NeumannError | None:
+        """The error for `close`. `detach` clears `failure`, but the loss of the directory is permanent."""
+        return self._claim.directory.error or self.failure
+
     def detach(self) -> None:
         """Start to leave. The last application's thread ends only when the node process has stopped."""
         with self._sending:

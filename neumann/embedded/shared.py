@@ -194,7 +194,7 @@ class SharedStore(Client):
                 )
             await asyncio.sleep(_POLL_S)
         self._leaving = None
-        return attachment.failure
+        return attachment.final_error
 
 
 def _claim(options: Options) -> Claim:

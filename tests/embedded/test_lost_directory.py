@@ -1,11 +1,14 @@
 """The applications of a shared store do not restart it after its directory is gone."""
 
 import os
+import shutil
 import signal
+import threading
 
 import pytest
 
 import neumann.sync
+from neumann.embedded.attachment import Attachment
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
@@ -48,6 +51,25 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
         db.close()
     assert raised.value.detail == {"lost_directory": str(data)}
     assert {path for path in files_in(data) if path.name != "http"} == left
+
+
+def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypatch):
+    """Bug: `close` cleared the error if the thread that had recorded it was still ending."""
+    db = neumann.sync.open(tmp_path / "data", shared=True)
+    db.put("t", "k", 1)
+    hold, is_ending = Attachment._hold, threading.Event()
+
+    def end_after_detach(self, *names):
+        if not names:
+            is_ending.set()
+            self._leaving.wait(60)
+        hold(self, *names)
+
+    monkeypatch.setattr(Attachment, "_hold", end_after_detach)
+    shutil.rmtree(tmp_path / "data")
+    assert is_ending.wait(60)
+    with pytest.raises(StorageFailed):
+        db.close()
 
 
 def test_a_worker_that_is_forked_later_does_not_start_it_either(tmp_path):
