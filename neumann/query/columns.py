@@ -69,7 +69,7 @@ def cell(value: Any) -> SqlValue:
     """A field's value for SQLite. HOT PATH: a `match` on classes costs several times as much."""
     kind = type(value)
     if kind in _SQL_TYPES or (kind is int and value < 2**63):  # MessagePack has none below -2**63
-        return value  # type: ignore[no-any-return]
+        return value  # type: ignore[no-any-return]  # mypy does not narrow by a set of types
     if kind is bool:
         return int(value)
     if kind is int:
