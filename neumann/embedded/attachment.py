@@ -164,7 +164,7 @@ class Attachment:
 
     @property
     def final_error(self) -> NeumannError | None:
-        """The error for `close`. `detach` clears `failure`, but the loss of the directory is permanent."""
+        """The error to report after `detach`, which clears `failure`. The loss of the directory is final."""
         return self._claim.directory.error or self.failure
 
     def detach(self) -> None:
@@ -442,8 +442,8 @@ def _detach_all() -> None:
         attachment.detach()
     for attachment in attachments:
         attachment._thread.join(CLOSE_S)
-        if attachment.failure is not None:
-            log.error("the node of %s did not stop cleanly: %s", attachment._data_dir, attachment.failure)
+        if (error := attachment.final_error) is not None:
+            log.error("the node of %s did not stop cleanly: %s", attachment._data_dir, error)
 
 
 os.register_at_fork(

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import neumann.sync
-from neumann.embedded.attachment import Attachment
+from neumann.embedded.attachment import Attachment, _detach_all
 from neumann.env.disk import RealDisk
 from neumann.env.files import write_durable
 from neumann.errors import StorageFailed, Unavailable
@@ -53,7 +53,8 @@ def test_the_store_is_not_started_again(tmp_path, loss, number):
     assert {path for path in files_in(data) if path.name != "http"} == left
 
 
-def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypatch):
+@pytest.mark.parametrize("at_exit", [False, True])
+def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypatch, caplog, at_exit):
     """Bug: `close` cleared the error if the thread that had recorded it was still ending."""
     db = neumann.sync.open(tmp_path / "data", shared=True)
     db.put("t", "k", 1)
@@ -68,6 +69,10 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
     monkeypatch.setattr(Attachment, "_hold", end_after_detach)
     shutil.rmtree(tmp_path / "data")
     assert is_ending.wait(60)
+    if at_exit:
+        caplog.clear()
+        _detach_all()
+        assert any(isinstance(one, StorageFailed) for record in caplog.records for one in record.args)
     with pytest.raises(StorageFailed):
         db.close()
 
