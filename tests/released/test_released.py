@@ -19,7 +19,7 @@ STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.
 
 def test_the_files_of_every_release_are_there() -> None:
     assert [path.name for path in STORED] == ["v1.tar.gz", "v2.tar.gz", "v3.tar.gz"]
-    assert [path.name for path in SURFACES] == ["v1-surface.json", "v2-surface.json", "v3-surface.json"]
+    assert [path.name.removesuffix("-surface.json") for path in SURFACES] == ["v1", "v2", "v3", "v3.1"]
 
 
 @pytest.mark.parametrize("layout", ["repo", "bucket"])
