@@ -20,6 +20,12 @@ from neumann.format.ids import LogPoint, Timeline
 
 _MAGIC = b"NEUHST01"
 
+# These reasons mark a fork, and must never change. They are not fields, because released readers reject new
+# fields. Up to release 0.4, each of them was "restored to latest", which marks nothing.
+LATEST_BY_OPERATOR = "restored to latest by an operator"
+LATEST_IF_MISSING = "restored to latest automatically"
+LATEST_OF_TIMELINE = "restored to latest of a chosen timeline"
+
 
 class HistoryRecord(NamedTuple):
     """How one timeline began.
@@ -27,7 +33,7 @@ class HistoryRecord(NamedTuple):
     The parent's entries up to `fork_index` (time `fork_time_ns`) belong to this timeline. Its own entries
     begin after `base_index`, in a term above `base_term`. `parent` is None for the first timeline. `time_ns`
     is when this record was made; it is never earlier than any log or record that was found then. `reason` is
-    one line for people.
+    one line for people, and may mark the fork.
     """
 
     timeline: Timeline
@@ -38,6 +44,21 @@ class HistoryRecord(NamedTuple):
     base_term: int
     time_ns: int
     reason: str
+
+    @property
+    def is_marked(self) -> bool:
+        """Whether the restore was meant to keep every write of the parent."""
+        return self.follows_latest or self.reason == LATEST_OF_TIMELINE
+
+    @property
+    def follows_latest(self) -> bool:
+        """Whether the restore was meant to discard nothing: nobody chose a point or a timeline."""
+        return self.reason in (LATEST_BY_OPERATOR, LATEST_IF_MISSING)
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether `restore_if_missing` made the restore."""
+        return self.reason == LATEST_IF_MISSING
 
 
 class History(NamedTuple):

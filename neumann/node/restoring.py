@@ -84,7 +84,7 @@ def perform(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     config: Config = pickle.loads(params["config"])
     try:
         repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
-        request = Request.of(LATEST, config, to=params["to"], repository_alone=True)
+        request = Request.of(LATEST, config, to=params["to"], repository_alone=True, is_automatic=True)
         request = replace(request, protect="")  # no advice on staging copies
         with planned(env, request, repository) as plan:
             restored = execute_plan(env, plan).restored

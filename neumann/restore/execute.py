@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from neumann.archive.catalog import Catalog, log_end
+from neumann.archive.targets import TargetKind
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env, Net
 from neumann.errors import (
@@ -38,7 +39,7 @@ from neumann.progress import Progress
 from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.adopt import Adopted, Fork, SoleVoter, begin_timeline, has_member_state, read_identity
-from neumann.restore.plan import Plan, make_plan, reused_directories
+from neumann.restore.plan import Plan, Request, make_plan, reused_directories
 from neumann.restore.replay import Replay, copy_tables
 from neumann.store.manifests import load_newest
 
@@ -294,10 +295,10 @@ def _restore_into(
     env: Env, paths: Paths, plan: Plan, seen: Seen, progress: Progress | None
 ) -> tuple[Adopted, int, int]:
     """Replace the old state. Returns also how many entries were replayed, and how many bytes copied."""
-    request, path = plan.request, plan.path
+    request = plan.request
     reached, entries, copied = replay_into(env, plan, swap.staging(paths).store, progress)
     fork = Fork(
-        f"restored to {path.target.text}",
+        _reason(request),
         seen,
         request.index_jump,
         env.entropy.token(ID_BYTES) if request.as_new_cluster else None,
@@ -308,6 +309,15 @@ def _restore_into(
         env, paths, reached, voter, fork, purpose="restore", fingerprint=plan.fingerprint
     )
     return adopted, entries, copied
+
+
+def _reason(request: Request) -> str:
+    """The reason in the new timeline's history. It tells later restores what this one meant to keep."""
+    if request.target.kind is not TargetKind.LATEST or request.as_new_cluster:
+        return f"restored to {request.target.text}"
+    if request.timeline or request.running:
+        return history_format.LATEST_OF_TIMELINE
+    return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
 
 
 def replay_into(env: Env, plan: Plan, directory: str, progress: Progress | None) -> tuple[Manifest, int, int]:

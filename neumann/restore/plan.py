@@ -81,6 +81,8 @@ class Request:
     """`[backup] protect` of the node that is restored."""
     known: Sequence[KnownSegment] = field(default=(), repr=False)
     """Cached metadata of the archive's segments."""
+    is_automatic: bool = False
+    """Whether `restore_if_missing` asks for this restore of `latest`, and not an operator."""
 
     def __post_init__(self) -> None:
         if self.to and not self.to.startswith("/"):
