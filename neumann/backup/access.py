@@ -29,8 +29,15 @@ def open_repository(env: Env, location: str, key_file: str) -> RepositoryFiles:
 def opened(location: str, key_file: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
     """The repository with an Env of its own, for one call of the library. OSError becomes StorageFailed."""
     env = file_env()
+    with opened_in(env, location, key_file) as repository:
+        yield env, repository
+
+
+@contextlib.contextmanager
+def opened_in(env: Env, location: str, key_file: str) -> Iterator[RepositoryFiles]:
+    """Like `opened`, with an Env that nothing else uses meanwhile: its connections end with the block."""
     try:
-        yield env, open_repository(env, location, key_file)
+        yield open_repository(env, location, key_file)
     except OSError as error:
         raise StorageFailed(f"{error.filename or location}: {error.strerror or error}") from error
     finally:

@@ -8,6 +8,7 @@ options.py       the arguments of `neumann.open`, validated
 in_process.py    `EmbeddedStore`: the node runs on the caller's event loop
 shared.py        `SharedStore`: a client of the node process, over a Unix socket
 sharing.py       the open stores that the handles of `neumann.sync.open` share
+lifecycle.py     one run of a shared store: compare, restore, serve, last upload
 closing.py       the last upload at close
 leftover.py      compares a directory from an earlier run with the repository
 attachment.py    starts and supervises the node process; env/local.py has its files

@@ -15,11 +15,10 @@ from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, search
 from neumann.archive.targets import Target, TargetKind
 from neumann.archive.timelines import NO_FORK, Stretch, has_writes, lineage_of, stretches
-from neumann.backup.access import opened
+from neumann.backup.access import opened_in
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
-from neumann.env.clock import RealClock
-from neumann.env.disk import RealDisk
+from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NeumannError, WrongHistory
 from neumann.format.frame import Kind
 from neumann.format.history import History
@@ -48,15 +47,15 @@ class Leftover(Enum):
     """`latest` has all its writes, and later ones."""
 
 
-def compare(config: Config) -> Leftover:
+def compare(env: Env, config: Config) -> Leftover:
     """Blocks, and holds no lock while it reads the repository. WrongHistory for rows of another cluster."""
     paths, location = Paths(config.node.data_dir), config.backup.protect
     try:
-        if (member := _sole_member(paths, config.node.id)) is None:
+        if (member := _sole_member(env.disk, paths, config.node.id)) is None:
             return Leftover.KEPT
         manifest, own = member
         history, is_empty = manifest.history, _never_held_a_row(manifest, own)
-        with opened(location, config.backup.encryption_key_file) as (_, repository):
+        with opened_in(env, location, config.backup.encryption_key_file) as repository:
             archive = open_log(repository)
             if not archive.histories:
                 with_histories(archive, repository.backups(with_records=False))
@@ -81,16 +80,15 @@ def compare(config: Config) -> Leftover:
     )
 
 
-def set_aside(root: str) -> None:
+def set_aside(env: Env, root: str) -> None:
     """Clear an EMPTY directory, which may belong to another cluster, for a restore."""
     with contextlib.ExitStack() as stack:
-        stack.callback(RealDisk().lock(Paths(root).lock))
-        swap.set_aside(RealDisk(), Paths(root), "restore", RealClock().wall_ns())
+        stack.callback(env.disk.lock(Paths(root).lock))
+        swap.set_aside(env.disk, Paths(root), "restore", env.clock.wall_ns())
 
 
-def _sole_member(paths: Paths, node_id: str) -> tuple[Manifest, Catalog] | None:
+def _sole_member(disk: Disk, paths: Paths, node_id: str) -> tuple[Manifest, Catalog] | None:
     """The state and the log of an intact store without other members. A starting node handles the rest."""
-    disk = RealDisk()
     if disk.exists(paths.journal):
         with contextlib.ExitStack() as stack:
             stack.callback(disk.lock(paths.lock))

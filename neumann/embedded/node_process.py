@@ -7,7 +7,7 @@ import contextlib
 import faulthandler
 import logging
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any, NoReturn
 
@@ -15,32 +15,24 @@ import msgpack
 import uvloop
 
 from neumann.config import Config, SecurityConfig, split_address
-from neumann.embedded import leftover
+from neumann.embedded import lifecycle
 from neumann.embedded.admin_socket import admin_handler
 from neumann.embedded.attachment import FAILED, READY, STARTING, STOPPED, WAITING
-from neumann.embedded.closing import require_last_upload
 from neumann.embedded.control import LINGER_S, Applications
 from neumann.embedded.in_process import explain_lock
 from neumann.embedded.options import config_of
 from neumann.embedded.preflight import check as check  # noqa: PLC0414 - see attachment.Claim
 from neumann.embedded.sockets import Sockets
 from neumann.env import daemon, local
+from neumann.env.interfaces import Env, IoThread
 from neumann.env.io_thread import RealIoThread
 from neumann.env.shared_page import SharedPage
-from neumann.errors import (
-    DiskFull,
-    InUse,
-    NeumannError,
-    NotFound,
-    RefusedByState,
-    StorageFailed,
-    WrongHistory,
-)
+from neumann.errors import InUse, NeumannError, StorageFailed
 from neumann.format.change_page import ChangePage
 from neumann.format.rpc import error_to_wire
 from neumann.node import readiness
 from neumann.node.node import Node
-from neumann.remedy import admin_command
+from neumann.runtime import file_env
 from neumann.server.running import Running, running
 
 log = logging.getLogger(__name__)
@@ -71,21 +63,15 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     heartbeat = loop.create_task(_send_heartbeats(applications))
     try:
         # A start can fail fast, and the error is for the application.
-        await _unless_stopped(applications, applications.first_attached.wait())
+        await lifecycle.unless_stopped(applications.stop, applications.first_attached.wait())
         if not applications.first_attached.is_set():
             log.error("no application attached within %g s", LINGER_S)
         config = daemon.with_open_files(config_of(data_dir, node_id, settings))
         applications.ports = [
             split_address(a)[1] for a in (config.node.listen, config.node.admin_listen) if a
         ]
-        if restore_if_missing and may_compare:
-            await _unless_stopped(applications, _replace_leftover(config))
-        if not await _run(config, applications, sockets, heartbeat):
-            if not restore_if_missing:
-                raise _empty_beside_backups(config)
-            await _unless_stopped(applications, RealIoThread("restore").run(partial(_restore, config)))
-            if not await _run(config, applications, sockets, heartbeat):
-                raise _empty_beside_backups(config)
+        process = _Process(applications, sockets, heartbeat)
+        await lifecycle.run(process, config, restore_if_missing=restore_if_missing, may_compare=may_compare)
         applications.announce(STOPPED)
     except Exception as error:
         applications.stop.set()
@@ -111,14 +97,6 @@ async def _send_heartbeats(applications: Applications) -> None:
         applications.announce(STARTING)
 
 
-async def _unless_stopped(applications: Applications, work: Coroutine[Any, Any, object]) -> None:
-    tasks = [asyncio.ensure_future(work), asyncio.ensure_future(applications.stop.wait())]
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in tasks:
-        if not task.cancel():
-            task.result()
-
-
 class _Settings:
     """A reload keeps the settings, and reads the certificates and token files again."""
 
@@ -132,28 +110,37 @@ class _Settings:
         """The application's logging configuration applies."""
 
 
-async def _run(
-    config: Config, applications: Applications, sockets: Sockets, heartbeat: asyncio.Task[None]
-) -> bool:
-    """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
-    if applications.stop.is_set():
-        return True
-    async with running(config, bootstrap=True, settings=_Settings(config)) as server:
-        node = server.node
-        if not config.node.others:  # no peer could end a wait
-            if node.host.decision.has_backups:
-                return False
-            node.host.refuse_member_of_cluster()
-            await node.barrier()
-            await node.host.running_replica().expiry.catch_up()
-        daemon.on_reload_signal(server.reload.on_sighup)
+class _Process:
+    """See lifecycle.Process."""
+
+    _server: Running
+
+    def __init__(self, applications: Applications, sockets: Sockets, heartbeat: asyncio.Task[None]) -> None:
+        self.stop = applications.stop
+        self._applications = applications
+        self._sockets = sockets
+        self._heartbeat = heartbeat
+
+    @property
+    def has_successor(self) -> bool:
+        return self._applications.has_successor
+
+    def file_env(self) -> Env:
+        return file_env()
+
+    def io_thread(self, name: str) -> IoThread:
+        return RealIoThread(name)
+
+    @contextlib.asynccontextmanager
+    async def running(self, config: Config) -> AsyncIterator[Node]:
+        async with running(config, bootstrap=True, settings=_Settings(config)) as self._server:
+            yield self._server.node
+
+    async def serve(self) -> None:
+        daemon.on_reload_signal(self._server.reload.on_sighup)
         daemon.tune_collector()
-        heartbeat.cancel()
-        await _serve(server, applications, sockets)
-        # Retries would block the remaining applications, whose credentials may work.
-        check_last_upload = require_last_upload(node, retries=not applications.has_successor)
-    check_last_upload()
-    return True
+        self._heartbeat.cancel()
+        await _serve(self._server, self._applications, self._sockets)
 
 
 async def _serve(server: Running, applications: Applications, sockets: Sockets) -> None:
@@ -207,7 +194,7 @@ async def _report_readiness(node: Node, applications: Applications) -> None:
 def _problem(node: Node) -> NeumannError | None:
     """Why the store is not ready."""
     if node.host.decision.has_backups:
-        return _empty_beside_backups(node.config)
+        return lifecycle.empty_beside_backups(node.config)
     return readiness.problem(node.host, is_embedded=True)
 
 
@@ -221,65 +208,6 @@ async def _promote_last_learner(node: Node) -> None:
         for learner in filter(replica.membership.has_caught_up, configuration.learners[:1]):
             with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
                 await node.member_promote(learner)
-
-
-async def _replace_leftover(config: Config) -> None:
-    root, thread = config.node.data_dir, RealIoThread("leftover")
-    try:
-        async with asyncio.timeout(leftover.COMPARE_S):
-            state = await thread.run(partial(leftover.compare, config))
-    except TimeoutError:
-        log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)
-        return
-    if state is leftover.Leftover.EMPTY:
-        await thread.run(partial(leftover.set_aside, root))
-        await thread.run(partial(_restore, config))
-    elif state is leftover.Leftover.OUTDATED:
-        try:
-            await thread.run(partial(_restore, config, "outdated, and its state moves to aside/"))
-        except (DiskFull, InUse):
-            raise
-        except NeumannError as error:
-            log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
-    thread.close()
-
-
-def _restore(config: Config, why: str = "empty") -> None:
-    from neumann.repository import Repository
-
-    own, backup = config.node, config.backup
-    log.warning("%s is %s: restoring the latest state from %s", own.data_dir, why, backup.protect)
-    repository = Repository(backup.protect, encryption_key_file=backup.encryption_key_file)
-    try:
-        repository.restore(own.data_dir, until="latest", node_id=own.id)
-    except WrongHistory as error:
-        if isinstance(timelines := error.detail.get("timelines"), list):
-            where = ["--repo", backup.protect]
-            if backup.encryption_key_file:
-                where += ["--encryption-key-file", backup.encryption_key_file]
-            error.remedy = "two instances have written to this repository; " + "; ".join(
-                f"to keep {kept}: "
-                + admin_command("timeline-retire", *(other for other in timelines if other != kept), *where)
-                for kept in timelines
-            )
-        raise
-    except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
-        error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
-        raise
-
-
-def _empty_beside_backups(config: Config) -> NeumannError:
-    own, repository = config.node, config.backup.protect
-    remedy = "pass restore_if_missing=True to restore the latest state"
-    if own.others:
-        restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
-        key_file = config.backup.encryption_key_file
-        opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
-        remedy += f"; or stop this instance, run {opened}.{restore}, and start it again"
-    return RefusedByState(
-        f"{own.data_dir} is empty, but {repository} has backups",
-        remedy=f"{remedy}; a new store needs another location for protect",
-    )
 
 
 def _as_ours(error: Exception) -> NeumannError:

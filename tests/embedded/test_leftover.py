@@ -12,6 +12,7 @@ from neumann.backends.keys import create_key_file
 from neumann.embedded.leftover import Leftover, compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.errors import WrongHistory, WrongKey
+from neumann.runtime import file_env
 from tests.embedded.test_protect import keys
 from tests.support.apps import cluster_settings, node_pid, until
 
@@ -35,7 +36,9 @@ def write_locally(name, *rows):
 
 
 def decision(name, node_id="embedded"):
-    return compare(config_of(os.path.abspath(name), node_id, {"protect": os.path.abspath("repo")}))
+    return compare(
+        file_env(), config_of(os.path.abspath(name), node_id, {"protect": os.path.abspath("repo")})
+    )
 
 
 def copy(source, target):
@@ -123,7 +126,7 @@ def test_a_directory_that_never_held_a_row_counts_as_empty():
 def test_an_empty_directory_is_restored_after_a_failure_that_followed_setting_it_aside():
     with neumann.sync.open("foreign") as db:
         db.snapshot()
-    set_aside(os.path.abspath("foreign"))
+    set_aside(file_env(), os.path.abspath("foreign"))
     assert run("foreign") == ["a", "b"]
 
 

@@ -204,7 +204,7 @@ def test_close(kind, tmp_path):
 
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
 @pytest.mark.parametrize("state", ["closed", "crashed"])
-def test_comparison_of_a_leftover_directory(state, kind, tmp_path, monkeypatch):
+def test_comparison_of_a_leftover_directory(state, kind, tmp_path):
     """The store has run elsewhere since. Only the crashed directory has a write that the repository lacks."""
     site, _ = prepared(kind, state, tmp_path)
     site.disk.rename("/data", "/leftover")
@@ -216,9 +216,8 @@ def test_comparison_of_a_leftover_directory(state, kind, tmp_path, monkeypatch):
 
     def run(fault):
         def compare(env, repository):
-            monkeypatch.setattr(leftover, "RealDisk", lambda: env.disk)
             with fault.armed():
-                return leftover.compare(config)
+                return leftover.compare(env, config)
 
         verdict = site.run(compare, fault)
         assert verdict is wanted or (fault.failed and verdict is leftover.Leftover.KEPT)

@@ -1,0 +1,170 @@
+"""One run of a shared store: compare its directory, restore, serve, and upload the last writes.
+
+These decisions reach the machine only through an `Env`, so the simulation runs them as the node process does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Protocol
+
+from neumann.archive.targets import LATEST
+from neumann.backup.access import opened_in
+from neumann.config import Config, NodeConfig
+from neumann.embedded import leftover
+from neumann.embedded.closing import require_last_upload
+from neumann.env.disk import RealDisk
+from neumann.env.interfaces import Env, IoThread
+from neumann.env.owner import check_links, give_to_owner
+from neumann.errors import DiskFull, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
+from neumann.node.node import Node
+from neumann.remedy import admin_command
+
+log = logging.getLogger(__name__)
+
+
+class Process(Protocol):
+    """What a run needs from the process that it is in."""
+
+    stop: asyncio.Event
+    """Set when no application needs the store any more."""
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether applications wait to start another node process on this directory."""
+
+    def file_env(self) -> Env:
+        """A new Env for work on files, with its own connections to the repository."""
+
+    def io_thread(self, name: str) -> IoThread:
+        """A new thread for such work."""
+
+    def running(self, config: Config) -> AbstractAsyncContextManager[Node]:
+        """Start a node and its protection. At the end of the block, it hands over and stops."""
+
+    async def serve(self) -> None:
+        """Let the applications use the running node until `stop` is set."""
+
+
+async def run(process: Process, config: Config, *, restore_if_missing: bool, may_compare: bool) -> None:
+    """Raises the error of `open` before the store is served, and that of the last `close` afterwards."""
+    if restore_if_missing and may_compare:
+        await unless_stopped(process.stop, _replace_leftover(process, config))
+    if await _run_node(process, config):
+        return
+    if not restore_if_missing:
+        raise empty_beside_backups(config)
+    restore = partial(_restore, process.file_env(), config)
+    await unless_stopped(process.stop, process.io_thread("restore").run(restore))
+    if not await _run_node(process, config):
+        raise empty_beside_backups(config)
+
+
+async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, object]) -> None:
+    """Wait for `work`, but cancel it when `stop` is set."""
+    tasks = [asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        if not task.cancel():
+            task.result()
+
+
+async def _run_node(process: Process, config: Config) -> bool:
+    """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
+    if process.stop.is_set():
+        return True
+    async with process.running(config) as node:
+        if not config.node.others:  # no peer could end a wait
+            if node.host.decision.has_backups:
+                return False
+            node.host.refuse_member_of_cluster()
+            await node.barrier()
+            await node.host.running_replica().expiry.catch_up()
+        await process.serve()
+        # Retries would block the remaining applications, whose credentials may work.
+        check_last_upload = require_last_upload(node, retries=not process.has_successor)
+    check_last_upload()
+    return True
+
+
+async def _replace_leftover(process: Process, config: Config) -> None:
+    root = config.node.data_dir
+    thread = process.io_thread("leftover")
+    try:
+        async with asyncio.timeout(leftover.COMPARE_S):
+            state = await thread.run(partial(leftover.compare, process.file_env(), config))
+    except TimeoutError:
+        log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)
+        return
+    if state is leftover.Leftover.EMPTY:
+        await thread.run(partial(leftover.set_aside, process.file_env(), root))
+        await thread.run(partial(_restore, process.file_env(), config))
+    elif state is leftover.Leftover.OUTDATED:
+        try:
+            await thread.run(
+                partial(_restore, process.file_env(), config, "outdated, and its state moves to aside/")
+            )
+        except (DiskFull, InUse):
+            raise
+        except NeumannError as error:
+            log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
+    thread.close()
+
+
+def _restore_latest(env: Env, config: Config) -> None:
+    # Most starts restore nothing, and these modules take long to load.
+    from neumann.backup.restoring import planned
+    from neumann.restore.execute import execute_plan
+    from neumann.restore.plan import Request
+
+    root = config.node.data_dir
+    request = Request.of(LATEST, Config(node=NodeConfig(id=config.node.id, data_dir=root)))
+    has_owners = isinstance(env.disk, RealDisk)
+    with opened_in(env, config.backup.protect, config.backup.encryption_key_file) as repository:
+        if has_owners:
+            check_links(root)
+        with planned(env, request, repository) as plan:
+            execute_plan(env, plan)
+        if has_owners:
+            give_to_owner(root)
+
+
+def _restore(env: Env, config: Config, why: str = "empty") -> None:
+    """Restore `latest`, with remedies that fit an application."""
+    backup = config.backup
+    log.warning("%s is %s: restoring the latest state from %s", config.node.data_dir, why, backup.protect)
+    try:
+        _restore_latest(env, config)
+    except WrongHistory as error:
+        if isinstance(timelines := error.detail.get("timelines"), list):
+            where = ["--repo", backup.protect]
+            if backup.encryption_key_file:
+                where += ["--encryption-key-file", backup.encryption_key_file]
+            error.remedy = "two instances have written to this repository; " + "; ".join(
+                f"to keep {kept}: "
+                + admin_command("timeline-retire", *(other for other in timelines if other != kept), *where)
+                for kept in timelines
+            )
+        raise
+    except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
+        error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
+        raise
+
+
+def empty_beside_backups(config: Config) -> NeumannError:
+    """The refusal to start an empty store on a repository that is in use."""
+    own, repository = config.node, config.backup.protect
+    remedy = "pass restore_if_missing=True to restore the latest state"
+    if own.others:
+        restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
+        key_file = config.backup.encryption_key_file
+        opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
+        remedy += f"; or stop this instance, run {opened}.{restore}, and start it again"
+    return RefusedByState(
+        f"{own.data_dir} is empty, but {repository} has backups",
+        remedy=f"{remedy}; a new store needs another location for protect",
+    )
