@@ -41,6 +41,7 @@ from neumann.backends.base import (
 )
 from neumann.backends.location import parse
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
+from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import AccessDenied, ColdObject, Corrupt, NotFound, Unavailable
 
@@ -209,7 +210,7 @@ class S3Backend(Backend):
             return b""
 
     def thaw_command(self, paths: Iterable[str]) -> str:
-        endpoint = self._client.get()[1].meta.endpoint_url
+        endpoint = without_password(self._client.get()[1].meta.endpoint_url)
         option = "" if endpoint.endswith(".amazonaws.com") else f" --endpoint-url {shlex.quote(endpoint)}"
         requests = defaultdict(list)
         for path in paths:  # Intelligent-Tiering refuses Days
@@ -246,7 +247,7 @@ class S3Backend(Backend):
                 return Stored(data, response.get("ETag", ""))
             except (errors.HTTPClientError, errors.IncompleteReadError) as error:
                 if not tries_left:
-                    raise _failed(self.path(key), error) from error
+                    raise _failed(self.path(key), self._client.secrets.redact(error)) from None
         raise AssertionError("unreachable")
 
     # --- writing ---------------------------------------------------------------------------------
@@ -399,13 +400,17 @@ class S3Backend(Backend):
 
     @contextmanager
     def _translated(self, operation: str, key: str, *, is_conditional: bool) -> Iterator[None]:
-        """Turn botocore's errors into ours. botocore has already retried the transient ones."""
+        """Turn botocore's errors into ours. botocore has already retried the transient ones.
+
+        An error that may quote a credential is not chained, because a traceback would show it."""
+        secrets = self._client.secrets
         errors, path = self._client.get()[0], self.path(key)
         from botocore.parsers import ResponseParserError  # `get` has reported it if botocore is missing
         from urllib3.exceptions import HTTPError  # older botocore lets it escape from a short error body
 
         try:
-            yield
+            with secrets.kept_out_of_logs():
+                yield
         except errors.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code"))
             if code == "NoSuchKey" and (operation in _ON_EXISTING or is_conditional):
@@ -424,18 +429,19 @@ class S3Backend(Backend):
             if status in (400, 401, 403):  # an expired token is a 400
                 self._client.distrust()
             if code in _UNSUPPORTED:
-                raise _Unsupported(f"{path}: the object store does not support {operation}") from error
+                raise _Unsupported(f"{path}: the object store does not support {operation}") from None
             if code in _DENIED:
-                reason = error.response["Error"].get("Message") or code
-                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject"), reason) from error
+                reason = secrets.redact(error.response["Error"].get("Message") or code)
+                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject"), reason) from None
             if code == "NoSuchBucket":
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
-            raise _failed(path, error, _BareNotFound if status == 404 else Unavailable) from error
+            kind = _BareNotFound if status == 404 else Unavailable
+            raise _failed(path, secrets.redact(error), kind) from None
         except (errors.BotoCoreError, HTTPError) as error:
-            raise _failed(path, error) from error
-        except (ResponseParserError, RecursionError) as error:  # botocore recurses on endless redirects
-            raise _failed(path, f"the reply to {operation} is not that of S3") from error
+            raise _failed(path, secrets.redact(error)) from None
+        except (ResponseParserError, RecursionError):  # botocore recurses on endless redirects
+            raise _failed(path, f"the reply to {operation} is not that of S3") from None
 
 
 class _MultipartUpload:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Any
 
+from neumann.backends.s3_secrets import Secrets, install_log_filter
 from neumann.errors import ConfigError, NeumannError, Unavailable
 
 CONNECTIONS_MAX = 32
@@ -18,13 +17,13 @@ _RECONNECT_S = 5.0
 """Creating a client is expensive, and a narrow policy denies some requests routinely."""
 _FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
-_is_refreshing = ContextVar("is_refreshing", default=False)
 
 
 class Client:
     """Created at first use, and again when the files of the `aws` command change or after `distrust`."""
 
     def __init__(self, tries: int) -> None:
+        self.secrets = Secrets()
         self._tries = tries
         self._lock = threading.Lock()
         self._connected: tuple[Any, Any] | None = None
@@ -39,7 +38,8 @@ class Client:
             is_due = self._is_distrusted and time.monotonic() - self._connected_at >= _RECONNECT_S
             if self._connected is None or is_due or versions != self._versions:
                 try:
-                    self._connected = _connect(self._tries, self._refresh)
+                    with self.secrets.kept_out_of_logs():
+                        self._connected = _connect(self._tries, self.secrets, self._refresh)
                 except ConfigError as error:
                     if self._connected is None:
                         raise
@@ -56,18 +56,17 @@ class Client:
         """The credentials may be outdated."""
         self._is_distrusted = True
 
-    def _refresh(self, current: Callable[[], object]) -> object:
-        token = _is_refreshing.set(True)
+    def _refresh(self, current: Callable[[], Any]) -> object:
         try:
-            return current()
+            credentials = current()
         except Exception as error:  # providers raise anything, even FileNotFoundError
             self.distrust()
             raise Unavailable(
-                f"the credentials for S3 could not be renewed: {error}",
+                f"the credentials for S3 could not be renewed: {self.secrets.redact(error)}",
                 remedy="check their source, such as credential_process or the SSO session; try again",
-            ) from error
-        finally:
-            _is_refreshing.reset(token)
+            ) from None
+        self.secrets.remember(credentials.access_key, credentials.secret_key, credentials.token)
+        return credentials
 
 
 def _version(path: str) -> object:
@@ -78,14 +77,9 @@ def _version(path: str) -> object:
     return stat.st_ino, stat.st_size, stat.st_mtime_ns
 
 
-def _without_traceback(record: logging.LogRecord) -> bool:
-    """botocore logs a traceback for each failed refresh, which would make an outage look like a bug."""
-    if _is_refreshing.get():
-        record.exc_info = None
-    return True
-
-
-def _connect(tries: int, refresh: Callable[[Callable[[], object]], object]) -> tuple[Any, Any]:
+def _connect(
+    tries: int, secrets: Secrets, refresh: Callable[[Callable[[], object]], object]
+) -> tuple[Any, Any]:
     """botocore's errors, and a client with the settings of the `aws` command."""
     try:
         from botocore import exceptions
@@ -101,25 +95,26 @@ def _connect(tries: int, refresh: Callable[[Callable[[], object]], object]) -> t
         request_checksum_calculation="when_required",  # `put` sends one that every store knows
         response_checksum_validation="when_required",
     )
+    install_log_filter()
     session = Session()
+    if region := os.environ.get("AWS_REGION"):
+        session.set_config_variable("region", region)  # the client that assumes a role needs it too
     try:
+        secrets.read_settings(session.full_config["profiles"].values())
         if not _may_have_role():
             session.get_component("credential_provider").remove("iam-role")
         if (credentials := session.get_credentials()) is None:
             raise _no_credentials("none were found")
         current = credentials.get_frozen_credentials  # botocore calls it to sign each request
         credentials.get_frozen_credentials = lambda: refresh(current)
-        logging.getLogger("botocore.credentials").addFilter(_without_traceback)
-        return exceptions, session.create_client(
-            "s3", region_name=os.environ.get("AWS_REGION") or None, config=config
-        )
+        return exceptions, session.create_client("s3", config=config)
     except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
-        raise _no_credentials(error) from error
+        raise _no_credentials(secrets.redact(error)) from None
     except (exceptions.BotoCoreError, ValueError) as error:
         raise ConfigError(
-            f"the settings for S3 are wrong: {error}",
+            f"the settings for S3 are wrong: {secrets.redact(error)}",
             remedy="check the AWS_ variables and ~/.aws/config; an endpoint looks like https://HOST:PORT",
-        ) from error
+        ) from None
 
 
 def _may_have_role() -> bool:

@@ -1,15 +1,17 @@
 """Credentials that change, and stores that differ from S3."""
 
 import json
+import logging
 import re
 import threading
+import traceback
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from neumann.backends import s3_client
+from neumann.backends import s3, s3_client
 from neumann.backends.s3 import S3Backend
-from neumann.errors import AccessDenied, ColdObject, Unavailable
+from neumann.errors import AccessDenied, ColdObject, NeumannError, Unavailable
 from neumann.protection import log_files
 from neumann.restore.adopt import empty_base
 from tests.backends.test_replies import OLD, Request, Store, error, tag, xml
@@ -83,6 +85,69 @@ def test_a_failing_credential_process_is_an_outage(config, tmp_path, caplog, mon
             with pytest.raises(Unavailable):
                 backend.read("wal/a")
     assert not any(record.exc_info for record in caplog.records)
+
+
+SECRET = "never/to+be/shown"
+ASSUMING = (
+    "[default]\nrole_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = own\n"
+    f"[profile own]\naws_access_key_id = own\naws_secret_access_key = s\naws_session_token = {SECRET}\n"
+)
+
+
+def echo(request, status=403, code="AccessDenied"):
+    return status, {}, xml("Error", f"<Code>{code}</Code><Message>{request.headers}</Message>")[2]
+
+
+@pytest.fixture
+def failed_read(caplog, monkeypatch):
+    """Returns everything that a failed read shows: its traceback, its detail and the log."""
+    monkeypatch.setattr(s3, "_TRIES", 1)
+    caplog.set_level(logging.DEBUG)
+
+    def read():
+        with pytest.raises(NeumannError) as raised:
+            S3Backend(LOCATION).read("wal/a")
+        return f"{traceback.format_exception(raised.value)} {raised.value.detail} {caplog.text}"
+
+    return read
+
+
+@pytest.mark.parametrize("name", ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"])
+@pytest.mark.parametrize("ending", ["", "\n"])
+@pytest.mark.parametrize("reply", [(403, "AccessDenied"), (400, "InvalidToken")])
+def test_a_malformed_or_echoed_credential_is_not_shown(store, failed_read, name, ending, reply):
+    store.reset(lambda _, request: echo(request, *reply))
+    with environment({name: SECRET + ending}):
+        assert SECRET not in failed_read()
+
+
+@pytest.mark.parametrize(
+    "settings", [ASSUMING, f"[default]\ncredential_process = sh -c 'echo {SECRET} >&2; exit 1'\n"]
+)
+def test_a_failing_source_of_credentials_shows_none(store, config, failed_read, settings):
+    store.reset(lambda _, request: echo(request))
+    config.write_text(settings)
+    assert SECRET not in failed_read()
+
+
+def test_an_assumed_role_uses_aws_region_and_its_token_is_not_shown(store, config, failed_read):
+    granted = xml(
+        "AssumeRoleResponse",
+        "<AssumeRoleResult><Credentials><AccessKeyId>role</AccessKeyId><SecretAccessKey>s</SecretAccessKey>"
+        "<SessionToken>granted-token</SessionToken><Expiration>2099-01-01T00:00:00Z</Expiration>"
+        "</Credentials></AssumeRoleResult>",
+    )
+    scopes = set()
+
+    def rule(_, request):
+        scopes.update(re.findall(r"Credential=(\w+)/\d+/([\w-]+)", request.headers["Authorization"]))
+        return granted if request.command == "POST" else echo(request)
+
+    store.reset(rule)
+    config.write_text(ASSUMING)
+    with environment({"AWS_REGION": "eu-central-1"}):
+        assert "granted-token" not in failed_read()
+    assert scopes == {("own", "eu-central-1"), ("role", "eu-central-1")}
 
 
 @pytest.mark.parametrize("call", [S3Backend.read, S3Backend.stat])
