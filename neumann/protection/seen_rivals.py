@@ -1,0 +1,36 @@
+"""The durable record of the timelines that competed with a node's own while it ran.
+
+The repository can't tell a successor from a stray copy beside an idle store: both continue its last write.
+Only the node that ran meanwhile knows, and embedded/leftover.py reads this before it replaces a directory.
+The file is in raft/, so it moves to aside/ with the state that it describes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from neumann.env.files import read_file, write_durable
+from neumann.env.interfaces import Disk
+from neumann.format.ids import Timeline
+from neumann.format.names import Paths
+from neumann.format.node_files import decode_note, encode_note
+
+
+def path_of(paths: Paths) -> str:
+    """Where the record is stored."""
+    return f"{paths.raft}/rivals"
+
+
+def read(disk: Disk, paths: Paths) -> set[str]:
+    """The recorded timelines, as text. Raises Corrupt or OSError if the record can't be read."""
+    try:
+        return set(decode_note(read_file(disk, path_of(paths)), path_of(paths)))
+    except FileNotFoundError:
+        return set()
+
+
+def record(disk: Disk, paths: Paths, rivals: Iterable[Timeline | str]) -> None:
+    """Add these timelines. Blocks, and writes only if one of them is new."""
+    known = read(disk, paths)
+    if new := set(map(str, rivals)) - known:
+        write_durable(disk, path_of(paths), encode_note(sorted(known | new)))
