@@ -129,6 +129,15 @@ groups:
           summary: The verified backup is overdue, or there has never been one
           description: >-
             `neumann-admin status` shows the last backup and the step that fails. Runbook: "The archive fails".
+      - alert: NeumannCopyOld
+        expr: max(neumann_copy_ok) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The off-site copy is overdue, or there has never been one
+          description: >-
+            `neumann-admin status` shows the last success. Check the job that runs backup-copy. Runbook:
+            "What happened".
       - alert: NeumannSnapshotsFail
         expr: increase(neumann_snapshot_failures_total[1h]) > 0
         for: 1m

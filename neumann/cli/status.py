@@ -14,7 +14,7 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.cluster import position
 from neumann.errors import BadInput, NeumannError, Unavailable
-from neumann.format.status import Problem, ProtectionStatus, Status, StepResult, assess
+from neumann.format.status import COPY_STEP, CopyStatus, Problem, ProtectionStatus, Status, StepResult, assess
 
 _POLL_S, _REPOSITORY_POLL_S = 0.2, 2.0
 _REPOSITORY_STEP = "repository"
@@ -31,7 +31,8 @@ _wait_option = click.option(
 def status(call: Call, wait_s: float) -> None:
     """Show the verdict, the members and the backups. Exits 0 for SAFE, 1 for DEGRADED, 8 for DOWN.
 
-    With --wait it waits for SAFE, and exits 8 on timeout.
+    With --wait it waits for SAFE, and exits 8 on timeout. It does not wait for an off-site copy: if only that
+    is overdue, it prints DEGRADED and exits 0.
     """
     _report(call, wait_s, "healthy", _summary_text)
 
@@ -46,7 +47,7 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     archived log, the cluster is DEGRADED.
 
     With --wait it exits 8 on timeout. With --for leader or voters=N, success is 0 even if the cluster is
-    DEGRADED.
+    DEGRADED. Like status, it does not wait for an off-site copy.
     """
     _report(call, wait_s, goal, _status_text)
 
@@ -71,7 +72,7 @@ def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[Status], st
     call.show(report, lambda: text_of(report))
     if wait_s and not is_goal(report):
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
-    if not (wait_s and goal != "healthy"):
+    if not wait_s:
         click.get_current_context().exit(_EXIT[report.verdict])
 
 
@@ -79,11 +80,15 @@ def _condition(goal: str) -> Callable[[Status], bool]:
     if goal == "leader":
         return lambda report: bool(report.leader)
     if goal == "healthy":
-        return lambda report: report.verdict == "SAFE"
+        return _is_healthy
     name, _, number = goal.partition("=")
     if name != "voters" or not number.isdecimal():
         raise BadInput(f"invalid --for {goal!r}", remedy="use leader, healthy or voters=3")
     return lambda r: r.verdict != "DOWN" and sum(m["role"] != "learner" for m in r["members"]) == int(number)
+
+
+def _is_healthy(report: Status) -> bool:
+    return report.verdict == "SAFE" or {problem.step for problem in report.problems} == {COPY_STEP}
 
 
 def _check_repo(call: Call, report: Status) -> None:
@@ -142,6 +147,8 @@ def _rows(report: Status) -> Iterator[tuple[str, str]]:
     if protection is not None:
         yield "protection:", f"{protection.repository}, {_reach(protection)}"
         yield "backups:", _backups(protection)
+        if protection.copy is not None:
+            yield "off-site:", _copy(protection.copy)
     elif reach := _archive_reach(report):
         yield "protection:", reach
     yield from (("warning:", warning) for warning in _warnings(report))
@@ -164,6 +171,8 @@ def _status_text(report: Status) -> str:
         lines.append(f"archive  last failure at {archive['last_failure']}: {archive['last_error']}")
     if protection:
         lines.append(f"backups  {_backups(protection)}")
+        if protection.copy is not None:
+            lines.append(f"off-site {_copy(protection.copy)}")
     if report.remedy:
         lines.append(f"remedy: {report.remedy}")
     return "\n".join(map(output.one_line, lines))
@@ -179,11 +188,22 @@ def _backups(protection: ProtectionStatus) -> str:
     def when(result: StepResult | None) -> str:
         if result is None:
             return "never"
-        age = output.duration(max(0.0, time.time() - result.time_ns / 1e9))
+        age = _age(result.time_ns)
         return f"FAILED {age} ago" if result.error else f"{age} ago"
 
     results = protection.last_backup, protection.last_verification, protection.last_drill
     return "taken {}, verified {}, drill {}".format(*map(when, results))
+
+
+def _copy(copy: CopyStatus) -> str:
+    if not copy.time_ns:
+        return f"no successful copy is known; one is expected every {output.duration(copy.every_s)}"
+    data = f"{_age(copy.data_time_ns)} old" if copy.data_time_ns else "of unknown age"
+    return f"{copy.target}, copied {_age(copy.time_ns)} ago, newest data {data}"
+
+
+def _age(time_ns: int) -> str:
+    return output.duration(max(0.0, time.time() - time_ns / 1e9))
 
 
 def _archive_reach(report: Status) -> str:

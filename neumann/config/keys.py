@@ -293,6 +293,13 @@ class BackupConfig:
     restore_if_missing: bool = setting(
         False, "restore the latest state from `protect` when every node in `peers` reports that it has none"
     )
+    copy_every: float = setting(
+        0.0,
+        "how often your job runs `backup-copy`; DEGRADED after twice as long without a success; 0: off",
+        duration=True,
+        reload=True,
+        least=0,
+    )
 
     def __post_init__(self) -> None:
         if not self.repo:
@@ -432,6 +439,8 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
         yield "node", "peers", what, "make them the same"
     if config.backup.restore_if_missing and not config.backup.protect:
         yield "backup", "restore_if_missing", "needs protect", "name the repository to restore from"
+    if config.backup.copy_every and not config.backup.protect:
+        yield "backup", "copy_every", "needs protect", "name the repository whose copies the leader watches"
     if raft.election_timeout_ms < 3 * raft.heartbeat_ms:
         what = f"{raft.election_timeout_ms} is less than three heartbeats of {raft.heartbeat_ms} ms"
         yield "raft", "election_timeout_ms", what, "an election must not start because one heartbeat is late"

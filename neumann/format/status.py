@@ -13,6 +13,8 @@ from typing import Any, Literal, cast
 from neumann.format.times import NS_PER_S, time_text
 
 Verdict = Literal["SAFE", "DEGRADED", "DOWN"]
+COPY_STEP = "copy"
+"""The step of an overdue off-site copy. No procedure waits for it, because the next may be days away."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +48,22 @@ class StepResult:
 
 
 @dataclass(frozen=True, slots=True)
+class CopyStatus:
+    """The last successful `backup-copy`, for `[backup] copy_every`. `time_ns` is 0 if none is known.
+
+    `data_time_ns` is the time of the newest data at `target`, or 0 if that is unknown. `problem` makes the
+    cluster DEGRADED, but is not among the problems of protection.
+    """
+
+    every_s: float
+    target: str
+    time_ns: int
+    backup: str
+    data_time_ns: int
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
 class ProtectionStatus:
     """The state of `[backup] protect`, as the leader knows it.
 
@@ -64,6 +82,7 @@ class ProtectionStatus:
     last_backup: StepResult | None
     last_verification: StepResult | None
     last_drill: StepResult | None
+    copy: CopyStatus | None = None
 
     @property
     def ok(self) -> bool:
@@ -91,6 +110,7 @@ class ProtectionStatus:
             "last_backup": _result_to_json(self.last_backup),
             "last_verification": _result_to_json(self.last_verification),
             "last_drill": _result_to_json(self.last_drill),
+            "copy": _copy_to_json(self.copy),
         }
 
     @classmethod
@@ -115,6 +135,7 @@ class ProtectionStatus:
             _result_from_json(body["last_backup"]),
             _result_from_json(body["last_verification"]),
             _result_from_json(body["last_drill"]),
+            _copy_from_json(body.get("copy")),
         )
 
 
@@ -210,6 +231,32 @@ def _result_to_json(result: StepResult | None) -> dict[str, Any] | None:
 
 def _result_from_json(body: Mapping[str, Any] | None) -> StepResult | None:
     return StepResult(body["backup"], _ns(body["time"]), body["error"]) if body else None
+
+
+def _copy_to_json(copy: CopyStatus | None) -> dict[str, Any] | None:
+    if copy is None:
+        return None
+    return {
+        "every_seconds": copy.every_s,
+        "target": copy.target,
+        "time": _text(copy.time_ns),
+        "backup": copy.backup,
+        "data_time": _text(copy.data_time_ns),
+        "problem": asdict(copy.problem) if copy.problem else None,
+    }
+
+
+def _copy_from_json(body: Mapping[str, Any] | None) -> CopyStatus | None:
+    if body is None:
+        return None
+    return CopyStatus(
+        body["every_seconds"],
+        body["target"],
+        _ns(body["time"]),
+        body["backup"],
+        _ns(body["data_time"]),
+        _problems_from_json([body["problem"]])[0] if body["problem"] else None,
+    )
 
 
 def _text(time_ns: int) -> str | None:

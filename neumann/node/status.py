@@ -15,7 +15,7 @@ from neumann.config import hide
 from neumann.errors import DiskFull
 from neumann.format.ids import voters_wanted
 from neumann.format.manifest import Manifest
-from neumann.format.status import Problem, ProtectionStatus, Status, assess, down
+from neumann.format.status import CopyStatus, Problem, ProtectionStatus, Status, assess, down
 from neumann.format.times import time_text
 from neumann.node import diagnosis
 from neumann.raft.quorum import majority
@@ -170,6 +170,8 @@ def verdict(
         problems.append(problem)
     if (refusal := replica.write_gate()) is not None:
         problems.append(Problem("writes", refusal.message, refusal.remedy or _WAIT))
+    if protection is not None and protection.copy is not None and protection.copy.problem is not None:
+        problems.append(protection.copy.problem)  # last, because every other remedy is more urgent
     spare = max(0, len({*voters} - {*silent, *full, *behind}) - majority(len(voters)))
     redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
     if len(voters) == 1:
@@ -427,6 +429,15 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
     }
 
 
+def _copy_gauges(copy: CopyStatus) -> dict[str, Any]:
+    return {
+        "copy_ok": int(copy.problem is None),
+        "copy_interval_seconds": copy.every_s,
+        "copy_last_success_timestamp_seconds": {copy.target: copy.time_ns / 1e9},
+        "copy_data_timestamp_seconds": {copy.target: copy.data_time_ns / 1e9},
+    }
+
+
 def archive_gauges(replica: Replica) -> dict[str, Any]:
     """This node's archiving and, on the leader, the verdict and the state of protection."""
     archiver, protection = replica.archiving.archiver, protection_status(replica)
@@ -439,6 +450,8 @@ def archive_gauges(replica: Replica) -> dict[str, Any]:
         numbers["protection_problem"] = {problem.step: 1 for problem in protection.problems}
         numbers["protection_lag_seconds"] = protection.lag_s
         numbers["backup_interval_seconds"] = replica.config.backup.backup_every
+        if protection.copy is not None:
+            numbers |= _copy_gauges(protection.copy)
     return numbers | {
         "recoverable_until_timestamp_seconds": recoverable_until_ns(replica, protection) / 1e9,
         "archive_files_total": status.files_total,

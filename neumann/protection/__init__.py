@@ -9,6 +9,7 @@
     hedging.py      runs those in threads, and repeats one that hangs
     failures.py     the steps that are failing now
     jobs.py         backup, verification, expiry and listing, in a worker process
+    copy_watch.py   reports the last off-site copy, and whether it is overdue
     listings.py     `backup-list` for the web console
 
 Everything reaches the outside through the node's `Env`, so tests/campaigns/protection runs it in virtual

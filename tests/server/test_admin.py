@@ -21,7 +21,7 @@ from neumann.server import admin
 from neumann.server.access import Access
 from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.reload import Reload
-from tests.protection import PROTECTION_METRICS
+from tests.protection import COPY_METRICS, PROTECTION_METRICS
 from tests.server.conftest import Web, serving
 
 
@@ -139,7 +139,7 @@ async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     """Bug: the table and the reference listed seven metrics that no node exported."""
     await web.request("GET", "/admin/stats")
     of_faces = {"build_info", "http_requests_total", "http_request_seconds"}
-    of_protect = PROTECTION_METRICS  # only with `protect`, where its own test looks for them
+    of_protect = PROTECTION_METRICS | COPY_METRICS  # only with `protect`, where its own test looks for them
     assert set(web.node.gauges()) | set(Access().gauges()) | of_faces | of_protect == set(METRICS)
     text = (await web.request("GET", "/metrics")).body
     for name, spec in METRICS.items():

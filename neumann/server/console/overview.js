@@ -88,10 +88,21 @@ function showRecovery() {
     until && archive.lag_entries && age >= 1 && `The writes of the last ${duration(age * 1000)} are not archived yet.`,
   ].filter(Boolean).join(" "));
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
+  showCopy(protection?.copy);
   at("backup-now").disabled = !protection;
   at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup.";
   at("history").hidden = at("span").hidden = !listing?.lines.length;
   draw();
+}
+
+function showCopy(copy) {
+  at("offsite").hidden = !copy;
+  if (!copy) return;
+  at("offsite").className = copy.problem ? "trouble" : "";
+  const data = copy.data_time ? `, with data up to ${ago(copy.data_time)}` : "";
+  put(at("offsite"), copy.time
+    ? `Copied off-site to ${copy.target} ${ago(copy.time)}${data}.`
+    : "No successful off-site copy is known.");
 }
 
 function showBackups(missing) {
