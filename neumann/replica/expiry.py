@@ -10,7 +10,8 @@ knows it too. Only for records from before the start of its process does log tim
 then each row keeps at least ten seconds, or its whole time if that is shorter: clocks may have been wrong.
 A node without any port has no such grace period: its program may run for less than ten seconds each time.
 A node that was behind counts from when it caught up: never early, but late.
-The time between a backup and its restore does not count.
+The time between a backup and an operator's restore of it does not count. With `restore_if_missing` it does,
+as if the directory had been kept.
 
 A write that keeps the expiry replaces the record by one that names the first record as its origin, and the
 time counts from there. A stream of such writes would fail every conditional delete. So the leader first
@@ -267,9 +268,9 @@ class Expiry:
 
 
 def _undone_ns(history: History, written_ns: int) -> int:
-    """The time between the targets to which a cluster was restored and the restores, since `written_ns`."""
+    """The time between the targets of an operator's restores and those restores, since `written_ns`."""
     return sum(
         max(0, record.time_ns - record.fork_time_ns)
         for record in history.records
-        if record.parent is not None and record.fork_time_ns >= written_ns
+        if record.parent is not None and not record.is_automatic and record.fork_time_ns >= written_ns
     )
