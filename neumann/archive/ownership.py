@@ -3,7 +3,7 @@
 History files identify an archive: another cluster's archive has different ones, and a directory that is not
 mounted has none. A cluster's first timeline starts its archive automatically in an empty location. For a
 later timeline an operator does it. One mistake goes undetected: a directory that was not mounted when the
-cluster was created.
+cluster was created. Until a repository has a history file, its claim names the owner (claim.py).
 """
 
 from __future__ import annotations

@@ -185,7 +185,8 @@ class Keyring:
             return self._unwrap(intact)
         if is_used:
             raise self._lost()
-        if any(self._storage.list(name, limit=1) for name in (names.WAL, names.SNAPSHOTS, names.TABLES)):
+        clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, names.CLAIM
+        if any(self._storage.list(name, limit=1) for name in clear_text):
             raise WrongKey(
                 f"{self._storage.location} is not encrypted, but an encryption key file is set",
                 remedy="give --encryption-key-file ''; backup-copy --target-key-file makes an encrypted copy",

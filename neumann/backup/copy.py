@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from neumann.archive import claim
 from neumann.archive.catalog import Catalog
 from neumann.archive.ownership import require_own
 from neumann.archive.push import push
@@ -97,7 +98,7 @@ def copy(
     _refuse_dangling(source, backups, parts)
     held = target.backups(with_records=False)
     here, there = with_histories(open_log(source), backups), with_histories(open_log(target), held)
-    _check_owner(here, backups, there, held, target.location)
+    _check_owner(here, backups, there, held, target)
     target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
     present = {backup.id for backup in held if backup.is_complete}
     lost = read_losses(target)
@@ -170,11 +171,12 @@ def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], parts: dict
 
 
 def _check_owner(
-    here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], location: str
+    here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], target: RepositoryFiles
 ) -> None:
     """WrongHistory if the target has files of another cluster, or another backup under one of these ids."""
     if own := here.cluster_ids():
-        require_own(location, there.cluster_ids() - own, min(own), is_archiving=False)
+        owners = there.cluster_ids() or claim.owners(target.backend)
+        require_own(target.location, owners - own, min(own), is_archiving=False)
     digests = {one.id: layout_digest(one.manifest) for one in backups if one.manifest is not None}
     for one in held:
         if one.manifest is not None and digests.get(one.id) not in (None, layout_digest(one.manifest)):

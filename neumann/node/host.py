@@ -262,7 +262,9 @@ class Host:
             case Action.RUN:
                 return await self._open()
             case Action.RESTORE:
-                if not self._is_asking:  # the start must not wait for it: the ports are not open yet
+                # The start must not wait for a long restore, because the ports are not open yet. One that
+                # replaces FORM has no data.
+                if planned.action is Action.RESTORE and not self._is_asking:
                     return True
                 await self._restore(planned)
             case Action.FORM:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from neumann.archive import claim
 from neumann.archive.targets import LATEST
 from neumann.backends.location import resolve
 from neumann.backup.access import backends_of, open_repository
@@ -31,14 +32,20 @@ from neumann.runtime import file_env
 
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
     """Amend FORM and RESTORE by what `[backup] protect` holds. If it has backups, all disks were lost, and an
-    empty cluster must not take the place of the old one. Blocks."""
+    empty cluster must not take the place of the old one. A cluster that has only claimed the repository is
+    continued. Blocks."""
     repo, restores = config.backup.protect, decision.action is Action.RESTORE
     if not repo or not (restores or decision.action is Action.FORM):
         return decision
     try:
         roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
+        records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
+        records &= {names.CLAIM_OWNER, names.CLAIM_USED}  # a killed writer may have left a temporary file
         paths = [f"{root}/{each}" for root in roots for each in (names.WAL, names.SNAPSHOTS)]
-        has_backups = any(map(env.backends.list, paths))
+        has_backups = bool(records) or any(map(env.backends.list, paths))
+        if records == {names.CLAIM_OWNER} and _is_unused(env, config):
+            reason = f"the cluster that claimed {repo} has uploaded nothing: continuing from its empty state"
+            return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
     except (NeumannError, OSError) as error:
         if not (restores or isinstance(error, Unavailable | OSError)):
             raise
@@ -56,6 +63,11 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
         run_stopped(config.node.id, "restore", "--repo", repo, "--until", "latest"),
     )._replace(has_backups=True)
+
+
+def _is_unused(env: Env, config: Config) -> bool:
+    repository = open_repository(env, resolve(config.backup.protect), config.backup.encryption_key_file)
+    return claim.unused_history(repository.files, repository.location) is not None
 
 
 def waiting(reason: str, remedy: str) -> Decision:

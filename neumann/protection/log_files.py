@@ -6,7 +6,7 @@ import contextlib
 from itertools import islice
 from typing import NamedTuple
 
-from neumann.archive import ownership
+from neumann.archive import claim, ownership
 from neumann.backends.base import Backend, Entry, missing
 from neumann.errors import Corrupt, Unavailable, WrongHistory
 from neumann.format import history as history_format
@@ -99,13 +99,36 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
         return True
     owners = set(islice(ownership.read_owners(backend, names.WAL, _OWNER_CANDIDATES), 1))
     ownership.require_own(backend.location, owners, history.cluster_id, OWN_REPOSITORY)
-    if backend.capabilities.directories and not (is_new and ownership.may_add(history, owners)):
+    if not owners:
+        _start_archive(backend, history, is_new=is_new)
+    elif backend.capabilities.directories and not is_new:
         raise ownership.not_mounted(backend.location, history.timeline)
-    backend.make_directory()
     backend.probe(repair=True)
-    with contextlib.suppress(FileExistsError):
-        backend.create(key, data)
+    _create_history(backend, history)
     return True
+
+
+def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
+    """Claim a repository that has no history file. WrongHistory if another cluster came first."""
+    claimed = claim.read(backend)
+    if claimed is None:
+        if backend.capabilities.directories and not (is_new and ownership.may_add(history, ())):
+            raise ownership.not_mounted(backend.location, history.timeline)
+        backend.make_directory()
+        backend.probe(repair=True)
+        claimed = claim.acquire(backend, history, is_new=is_new)
+    ownership.require_own(backend.location, [claimed.history.cluster_id], history.cluster_id, OWN_REPOSITORY)
+    is_continuation = claimed.history != history and claimed.is_first_start and not claim.is_used(backend)
+    may_start = is_new and (is_continuation or ownership.may_add(history, ()))
+    if backend.capabilities.directories and not may_start:
+        raise ownership.not_mounted(backend.location, history.timeline)
+    if is_continuation:  # the first start ended before it had written its own
+        _create_history(backend, claimed.history)
+
+
+def _create_history(backend: Backend, history: History) -> None:
+    with contextlib.suppress(FileExistsError):
+        backend.create(key_of(names.history_name(history.timeline)), history_format.encode(history))
 
 
 def read_seal(backend: Backend, name: str, entry: Entry) -> FrameHeader | None:

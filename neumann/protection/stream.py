@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from neumann.archive import claim
 from neumann.backends.base import Backend
 from neumann.env.files import read_file
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, Unavailable, WrongHistory
@@ -66,6 +67,7 @@ class Stream:
         self._open_part = ""
         self._interval_s = 0.0
         self._has_written = self._wrote_last = False
+        self._is_use_recorded = False
         self._segments: list[tuple[int, FrameHeader]] = []
         self._seal_index = 0
         self._covered_ns: int | None = None
@@ -161,7 +163,10 @@ class Stream:
 
         def find() -> tuple[Backend, log_files.LogEnd]:
             backend = self._backend()
-            return backend, log_files.find_end(backend, self._history, archived)
+            end = log_files.find_end(backend, self._history, archived)
+            if end.last is not None:
+                self._record_use(backend)
+            return backend, end
 
         backend, end = await self._calls.run(find, _PATIENCE_S)
         index = end.last.last_index if end.last else archived
@@ -181,6 +186,12 @@ class Stream:
             self.distrust_parts()
         if archived <= self._history.base.index:  # only then does the log say that the history file exists
             self.unconfirmed_index = max(self.unconfirmed_index, archived + 1)
+
+    def _record_use(self, backend: Backend) -> None:
+        """Blocks. Log counts as uploaded only after this, or its loss would look like an unused claim."""
+        if not self._is_use_recorded:
+            claim.record_use(backend, self._history)
+            self._is_use_recorded = True
 
     def _skip_archived(self) -> None:
         """Skip what the archiver has uploaded, or has declared lost."""
@@ -217,6 +228,7 @@ class Stream:
             if not offset and backend.capabilities.directories:
                 log_files.ensure_history(backend, history)
             backend.append(key_of(name), data, offset)
+            self._record_use(backend)
             return backend, offset + backend.stored_size(key_of(name), data), frames[-1].header.time_ns
 
         self.writes += 1

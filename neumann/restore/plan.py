@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from typing import Any, Self
 
-from neumann.archive import sources, timelines
+from neumann.archive import claim, sources, timelines
 from neumann.archive.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.archive.targets import Target, TargetKind
 from neumann.backends.location import resolve
@@ -32,7 +32,7 @@ from neumann.errors import (
     WrongHistory,
 )
 from neumann.format.checksum import digest
-from neumann.format.names import Paths
+from neumann.format.names import SNAPSHOTS, WAL, Paths
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
 from neumann.restore import swap
@@ -41,6 +41,7 @@ from neumann.restore.clock_errors import refuse_unreliable_time
 from neumann.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
 from neumann.restore.replay import check_tables, copied_bytes, table_directories
 from neumann.store.manifests import load_newest
+from neumann.wal.segment_file import configurations_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,11 +194,12 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     """Make the plan with this prefetcher, which stays open. Free space is only noted here."""
     disk = env.disk
     files = env.backends
-    source = sources.source(
-        files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
-    )
+    first_start = claim.unused_history(files, request.repo) if request.is_automatic else None
+    source = _source(files, request, may_be_empty=first_start is not None)
     tail = sources.tail(files, request.include_tail)
     catalog = Catalog(files, source.wal_directory, tail, prefetcher, request.known, for_replay=True)
+    if first_start is not None:
+        catalog.add_history(first_start)
     notes: list[str] = []
     snapshots, unused = snapshots_in(files, source.snapshot_directory)
     notes += unused
@@ -214,9 +216,9 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
     if not request.as_new_cluster:
-        _refuse_slow_clock(catalog, env.clock.wall_ns())
+        _refuse_slow_clock(catalog, path, env.clock.wall_ns())
     path = path._replace(seen=path.seen | seen_on_disk(disk, Paths(request.data_dir)))
-    if catalog.is_empty:
+    if catalog.is_empty and first_start is None:
         notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path, has_snapshots)
     notes += [f"not used: {error.message}" for error in path.rejected]
     if request.protect and request.protect == request.repo and not request.as_new_cluster:
@@ -237,19 +239,42 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     return Plan(request, catalog, path, tuple(notes), old, needed + request.segment_bytes, free, prefetcher)
 
 
-def _refuse_slow_clock(catalog: Catalog, now_ns: int) -> None:
+def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:
+    if may_be_empty:
+        return sources.Source(f"{request.repo}/{WAL}", f"{request.repo}/{SNAPSHOTS}")
+    return sources.source(
+        files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
+    )
+
+
+def _refuse_slow_clock(catalog: Catalog, path: RecoveryPath, now_ns: int) -> None:
     """RefusedByState if this machine's clock is behind the clocks of the cluster at the end of the archive.
     The new timeline would seem older than writes that it leaves out, so the old nodes would not be fenced by
-    it (node/fencing.py)."""
+    it (node/fencing.py). A sole member has no peers to fence, and its own clock may have been the wrong
+    one."""
     seals = chain.from_iterable(catalog.seals(one.timeline, one.first_index) for one in catalog.newest())
     clocks = [seal.clock_ns for seal in seals if seal.error_ns <= TIME_ERROR_MAX_NS]
-    if (newest_ns := max(clocks, default=0)) > now_ns + TIME_ERROR_MAX_NS:
+    newest_ns = max(clocks, default=0)
+    if newest_ns > now_ns + TIME_ERROR_MAX_NS and _has_several_members(catalog, path):
         raise RefusedByState(
             f"the clock of this machine shows {time_text(now_ns)}, and the archive has log of "
             f"{time_text(newest_ns)}",
             remedy="set the clock, then run it again",
             detail={"reason": "slow_clock"},
         )
+
+
+def _has_several_members(catalog: Catalog, path: RecoveryPath) -> bool:
+    """Whether the membership at the cut has more than one node. Every timeline begins with one."""
+    timeline = path.cut.history.timeline
+    for part in reversed(path.parts):
+        segment = part.segment
+        if segment.timeline != timeline:
+            break
+        if changes := configurations_of(catalog.read(segment), segment.path, part.through_index):
+            return len(changes[-1].members) > 1
+    manifest = path.snapshot.manifest
+    return manifest.history.timeline == timeline and len(manifest.configuration.members) > 1
 
 
 def _find_intact_path(

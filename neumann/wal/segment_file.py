@@ -169,9 +169,12 @@ def headers_of(data: bytes, where: str) -> list[FrameHeader]:
     return scan_frames(data, Segment(where, header.previous), 0, _NO_BODIES).headers
 
 
-def configurations_of(data: bytes, where: str) -> list[Configuration]:
+def configurations_of(data: bytes, where: str, through_index: int | None = None) -> list[Configuration]:
     """The configurations in a segment file's good frames, in order; Corrupt without a good header."""
-    specials = _specials(data, headers_of(data, where), Kind.CONFIGURATION)
+    frames = headers_of(data, where)
+    if through_index is not None:
+        frames = [frame for frame in frames if frame.last_index <= through_index]
+    specials = _specials(data, frames, Kind.CONFIGURATION)
     return [entry for _, entry in specials if isinstance(entry, Configuration)]
 
 

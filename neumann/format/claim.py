@@ -1,0 +1,34 @@
+"""The record with which a cluster claims a repository. See archive/claim.py."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.errors import Corrupt
+from neumann.format import history as history_format
+from neumann.format import record
+from neumann.format.fields import checked
+from neumann.format.history import History
+
+_MAGIC = b"NEUCLM01"
+
+
+class Claim(NamedTuple):
+    """`history` is that of the owner's first timeline. `is_first_start` is false if the owner began with
+    restored data, or may have uploaded files before it wrote this record."""
+
+    history: History
+    is_first_start: bool
+
+
+def encode(claim: Claim) -> bytes:
+    return record.encode(_MAGIC, [history_format.to_plain(claim.history), claim.is_first_start])
+
+
+def decode(data: bytes, where: str) -> Claim:
+    """The claim in a file; Corrupt names `where`."""
+    try:
+        history, is_first_start = checked(record.decode(_MAGIC, data, where), (tuple, bool))
+        return Claim(history_format.from_plain(history), is_first_start)
+    except ValueError as error:
+        raise Corrupt(f"{where}: not a claim: {error}") from error
