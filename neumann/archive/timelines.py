@@ -11,9 +11,17 @@ Every restore numbers its timeline above all that it can see, so the highest tim
 - A time T means the highest timeline that existed at T and had not ended: the one that the cluster was on.
   This reaches what a later restore has undone. A retired timeline counts only as the ancestor of another.
 
-If clients wrote to two timelines concurrently, as on a cluster and its staging copy, the target is ambiguous
-and the operator has to choose one or retire the other. A running cluster always means its own timeline or an
-ancestor.
+A target is refused if another timeline conflicts with the one that it means. The operator then has to choose
+one or retire the other. A running cluster always means its own timeline or an ancestor. A timeline that is
+neither fenced nor retired conflicts in these cases:
+
+- It is the parent at a marked fork of the lineage (format/history.py), and has a write beyond that fork.
+- It is a branch with a write, and the last restore that chose a point or a timeline cannot have seen it. So
+  nobody has decided to discard it. This happens when two instances restore at once.
+- Any other timeline was left on purpose, or by an earlier release. It conflicts if it has a write from after
+  the chosen timeline was created. Only this case depends on clocks.
+
+If the highest timeline only restored `latest` and took no write, it yields to a branch that has all writes.
 
 An entry has the time of its leader, and a timeline the time of its restore, which is never before the log
 that the restore saw. Only client entries count as writes; markers do not.
@@ -21,6 +29,7 @@ that the restore saw. Only client entries count as writes; markers do not.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -29,8 +38,9 @@ from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, search
 from neumann.archive.targets import Target, TargetKind
 from neumann.errors import BadInput, WrongHistory
+from neumann.format import names
 from neumann.format.frame import Kind
-from neumann.format.history import History
+from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
 
@@ -91,18 +101,44 @@ class Lineage(NamedTuple):
     @property
     def made_ns(self) -> int:
         """When the timeline was created. The first one is older than any time."""
-        newest = self.history.records[-1]
-        return newest.time_ns if newest.parent is not None else 0
+        return _made_ns(self.history.records[-1])
+
+
+def _made_ns(record: HistoryRecord) -> int:
+    return record.time_ns if record.parent is not None else 0
 
 
 def lineages_in(catalog: Catalog) -> list[Lineage]:
-    """Every timeline that the archive knows, the highest one last.
+    """Every timeline that the archive knows, the highest one last."""
+    return [_lineage(catalog, timeline) for timeline in _records_in(catalog)]
+
+
+def _lineage(catalog: Catalog, timeline: Timeline) -> Lineage:
+    return Lineage(catalog.histories[timeline], ended_ns(catalog, timeline))
+
+
+def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
+    """How each timeline began, the highest one last.
 
     Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
-    why the time counts first. It is never lower in a higher timeline of today.
+    why the time counts first below the first marked fork. From there on the number does, and among equal
+    numbers an operator's choice ranks above a restore of `latest`.
     """
-    lineages = [Lineage(one, ended_ns(catalog, one.timeline)) for one in catalog.histories.values()]
-    return sorted(lineages, key=lambda lineage: (lineage.made_ns, lineage.timeline))
+    records: dict[Timeline, HistoryRecord] = {}
+    for timeline in sorted(catalog.histories, reverse=True):
+        if timeline in records:
+            continue
+        for record in reversed(catalog.histories[timeline].records):
+            if record.timeline in records:
+                break
+            records[record.timeline] = record
+    first_marked = min((one.timeline.counter for one in records.values() if one.is_marked), default=NO_FORK)
+
+    def rank(record: HistoryRecord) -> tuple[int, int, Timeline]:
+        number = record.timeline.counter if record.timeline.counter >= first_marked else 0
+        return number, 0 if record.follows_latest else _made_ns(record), record.timeline
+
+    return {record.timeline: record for record in sorted(records.values(), key=rank)}
 
 
 def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
@@ -119,48 +155,152 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
 
     `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
     """
-    lineages = lineages_in(catalog)
-    own = [one.history for one in lineages if str(one.timeline) == running and one.ended_ns is None]
-    if own:
-        lineages = [lineage for lineage in lineages if own[0].descends_from(lineage.history)]
-    else:
-        kept = [lineage.history for lineage in lineages if lineage.timeline not in catalog.retired]
-        if target.kind is TargetKind.TIME:
-            kept += [old.history for old in lineages if any(new.descends_from(old.history) for new in kept)]
-        lineages = [lineage for lineage in lineages if lineage.history in kept] or lineages
-    if target.kind is TargetKind.TIME:
-        until_ns = target.time_ns - target.exclusive
-        candidates = [
-            lineage
-            for lineage in lineages
-            if lineage.made_ns <= until_ns and (lineage.ended_ns is None or lineage.ended_ns >= until_ns)
-        ]
-    else:
-        until_ns = _FOREVER_NS
-        candidates = [lineage for lineage in lineages if lineage.ended_ns is None]
-    if not candidates:
+    records = _records_in(catalog)
+    is_time = target.kind is TargetKind.TIME
+    until_ns = target.time_ns - target.exclusive if is_time else _FOREVER_NS
+    own = next((one for one in records if str(one) == running and ended_ns(catalog, one) is None), None)
+    kept = {own} if own else records.keys() - catalog.retired
+    if own or is_time:
+        kept = _with_ancestors(records, kept)
+    eligible = [timeline for timeline in records if timeline in kept] or list(records)
+    candidates = (one for one in reversed(eligible) if _existed_at(catalog, records[one], until_ns))
+    highest = next(candidates, None)
+    if highest is None:
         what = f"every timeline of the archive has ended before {target.text}"
-        raise _choice(catalog, what, lineages, 0, until_ns)
-    chosen = candidates[-1]
-    if not own and (others := _rivals(catalog, lineages, chosen, until_ns)):
-        what = (
-            f"{target.text} may mean either of {len(others) + 1} timelines: clients kept writing to an "
-            "older one after the newest was created"
-        )
-        raise _choice(catalog, what, [*others, chosen], chosen.made_ns, until_ns)
-    return chosen
+        raise _choice(catalog, what, eligible, 0, until_ns)
+    history = catalog.histories[highest]
+    if own or not (others := conflicts(catalog, history, until_ns)):
+        return _lineage(catalog, highest)
+    if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
+        return _lineage(catalog, branch)
+    raise _ambiguity(catalog, target, history, list(others), until_ns)
+
+
+def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Timeline]) -> set[Timeline]:
+    found = set(timelines)
+    for timeline in sorted(records, reverse=True):
+        if timeline in found and (parent := records[timeline].parent) is not None:
+            found.add(parent)
+    return found
+
+
+def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
+    if _made_ns(record) > time_ns:
+        return False
+    ended = ended_ns(catalog, record.timeline)
+    return ended is None or ended >= time_ns
+
+
+def _yields_to(
+    catalog: Catalog, highest: History, lower: Iterable[Timeline], until_ns: int
+) -> Timeline | None:
+    """The branch that has all writes, if only idle runs rank above it. The history of a run that was killed
+    at its start may arrive after the next run has begun, and must not block that one."""
+    ancestors = {record.timeline for record in highest.records}
+    above = highest
+    for timeline in lower:
+        if not _is_idle_run(catalog, above.records[-1]):
+            break
+        above = catalog.histories[timeline]
+        is_equivalent = timeline not in ancestors and _last_choice(above) == _last_choice(highest)
+        if is_equivalent and not conflicts(catalog, above, until_ns):
+            return timeline
+    return None
+
+
+def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
+    """Whether the archived log shows that the timeline has added nothing to a restore of `latest`."""
+    if not record.follows_latest or names.history_name(record.timeline) not in catalog.names:
+        return False
+    starts = catalog.first_indexes(record.timeline)
+    has_expired = bool(starts) and starts[0] > record.base_index + 1
+    return not has_expired and not _may_have_writes(catalog, record.timeline, record.base_index, _FOREVER_NS)
+
+
+def _last_choice(history: History) -> HistoryRecord:
+    """The last fork at which an operator may have discarded writes, or else the first timeline."""
+    return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
+
+
+def conflicts(catalog: Catalog, history: History, until_ns: int = _FOREVER_NS) -> dict[Timeline, int]:
+    """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
+    entries. The module has the rule. Only writes up to `until_ns` count."""
+    forks = {record.parent: record for record in history.records}
+    choice = _last_choice(history)
+    made_ns = _made_ns(history.records[-1])
+    found: dict[Timeline, int] = {}
+    is_above_choice = False
+    for timeline, record in _records_in(catalog).items():
+        is_above_choice |= timeline == choice.timeline
+        if timeline == history.timeline or timeline in catalog.retired:
+            continue
+        if (fork := forks.get(timeline)) is not None:
+            after_index = fork.fork_index
+            must_be_kept = fork.is_marked
+        else:
+            after_index = record.base_index
+            is_unseen = is_above_choice or (record.is_marked and timeline.counter == choice.timeline.counter)
+            must_be_kept = is_unseen and _made_ns(record) <= until_ns
+        if must_be_kept:
+            is_written = _may_have_writes(catalog, timeline, after_index, until_ns)
+        else:
+            is_written = has_writes(catalog, timeline, after_ns=made_ns, until_ns=until_ns)
+        if is_written and ended_ns(catalog, timeline) is None:
+            found[timeline] = after_index
+    return found
+
+
+def _may_have_writes(catalog: Catalog, timeline: Timeline, after_index: int, until_ns: int) -> bool:
+    """Like `has_writes`, but for the end of the log, a file that cannot be read counts as a write."""
+    if has_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
+        return True
+    if until_ns < _FOREVER_NS:
+        return False
+    starts = catalog.first_indexes(timeline)
+    for first_index in starts[bisect_right(starts, after_index) :]:
+        segment = catalog.last_to_begin(timeline, first_index)
+        if segment is None or segment.first_index != first_index:
+            return True
+        if catalog.is_corrupt(segment, catalog.scan(segment, bodies=False)):
+            return True
+    return False
 
 
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
-    """The timelines that keep `latest` from meaning this one: newer ones, and older ones that clients wrote
-    to after it was created."""
-    lineages = [lineage for lineage in lineages_in(catalog) if lineage.timeline not in catalog.retired]
-    own = next((lineage for lineage in lineages if lineage.timeline == timeline), None)
-    if own is None:
+    """The timelines to retire so that `latest` means this one: those that conflict with it, and higher ones
+    that do not yield to it."""
+    ranked = [one for one in _records_in(catalog) if one not in catalog.retired]
+    if timeline not in ranked:
         return []
-    older, newer = lineages[: lineages.index(own)], lineages[lineages.index(own) + 1 :]
-    rivals = _rivals(catalog, older, own, _FOREVER_NS) + [one for one in newer if one.ended_ns is None]
-    return [lineage.timeline for lineage in rivals]
+    higher = [one for one in ranked[ranked.index(timeline) + 1 :] if ended_ns(catalog, one) is None]
+    if higher:
+        *between, highest = higher
+        history = catalog.histories[highest]
+        lower = [*reversed(between), timeline]
+        if conflicts(catalog, history) and _yields_to(catalog, history, lower, _FOREVER_NS) == timeline:
+            return []
+    others = {*conflicts(catalog, catalog.histories[timeline]), *higher}
+    return [one for one in ranked if one in others]
+
+
+def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
+    """Whether `latest` has every archived write of the `other` lineage, and only restores of `latest` lie
+    between the two."""
+    if _last_choice(latest) != _last_choice(other):
+        return False
+    kept_through = {record.parent: record.fork_index for record in latest.records}
+    kept_through[latest.timeline] = NO_FORK
+    last_index = NO_FORK
+    for record in reversed(other.records):
+        if (kept := kept_through.get(record.timeline)) is not None:
+            starts = catalog.first_indexes(record.timeline)
+            if last_index > kept and not (starts and starts[0] <= kept + 1):
+                return False  # the log that would tell has expired
+            return not has_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
+        if not _is_idle_run(catalog, record):
+            return False
+        last_index = record.fork_index
+    return False
 
 
 def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int | None:
@@ -174,22 +314,40 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
 
 
-def _rivals(catalog: Catalog, lineages: Iterable[Lineage], chosen: Lineage, until_ns: int) -> list[Lineage]:
-    """The other lineages that have not ended, and took writes of clients after `chosen` was created."""
-    return [
-        lineage
-        for lineage in lineages
-        if lineage != chosen
-        and lineage.ended_ns is None
-        and lineage.timeline not in catalog.retired
-        and has_writes(catalog, lineage.timeline, after_ns=chosen.made_ns, until_ns=until_ns)
-    ]
+def _ambiguity(
+    catalog: Catalog, target: Target, highest: History, others: list[Timeline], until_ns: int
+) -> WrongHistory:
+    """The refusal for a conflict. `detail["retire"]` has, for each side, what to retire to keep that side."""
+    forks = {record.parent: record for record in highest.records}
+    partings = [forks.get(one) or catalog.histories[one].records[-1] for one in others]
+    since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
+    sides = [*others, highest.timeline]
+    cause = (
+        f"{target.text} may mean either of {len(sides)} timelines: clients kept writing to an older one, "
+        "and the newest lacks those writes"
+    )
+    error = _choice(catalog, cause, sides, since_ns, until_ns)
+    retire = {str(side): [str(one) for one in competitors(catalog, side)] for side in sides}
+    error.detail["retire"] = retire
+    error.remedy = "; ".join(
+        [
+            "choose one: " + "; ".join(f"--timeline {side}" for side in sides),
+            "with --to DIR --as-new-cluster, that gives a copy from which to take the rows of one side",
+            *(
+                f"to continue with {side}, run timeline-retire {' '.join(rest)}"
+                for side, rest in retire.items()
+                if rest
+            ),
+        ]
+    )
+    return error
 
 
 def _choice(
-    catalog: Catalog, cause: str, lineages: list[Lineage], after_ns: int, until_ns: int
+    catalog: Catalog, cause: str, timelines: list[Timeline], after_ns: int, until_ns: int
 ) -> WrongHistory:
-    """The refusal that lists these lineages, with what clients wrote on each in that time."""
+    """The refusal that lists these timelines, with what clients wrote on each in that time."""
+    lineages = [_lineage(catalog, timeline) for timeline in timelines]
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
     for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), []):
