@@ -3,7 +3,7 @@
 The cost follows the work, not the size of the archive. A catalog starts from one listing, and loads a segment
 when a caller first needs it: from a disk its first bytes, from a remote backend the whole file in one
 request. `files` and `segments` load everything. An error in reading is passed on, so a failure is never taken
-for a missing file.
+for a missing file. A history contains those of its ancestors, so only `read_histories` reads their files.
 
 The archive may be in use, and a part is removed as soon as its segment is complete. So a catalog first reads
 the parts into memory, and lists the segments after that. If a listed part has vanished, it reads the parts of
@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import Prefetcher
@@ -47,6 +48,7 @@ from neumann.wal.segment_file import (
     Seal,
     SegmentScan,
     headers_of,
+    intact_frames,
     scan_part,
     scan_segment,
     seal_in,
@@ -72,7 +74,7 @@ class SegmentFile(NamedTuple):
 
 
 class KnownSegment(NamedTuple):
-    """A sealed segment whose headers were read before, and the size that its file had."""
+    """A sealed segment or a part whose headers were read before, and the size that a listing showed."""
 
     bytes: int
     scan: SegmentScan
@@ -102,9 +104,9 @@ class Catalog:
 
     `tail` is the log directory of a stopped node, or "". Its segments fill in where the archive has none, and
     its newest segment counts although it is open. Its entries may never have been committed; those of a part
-    were. `unused_tail` has a line for each of its segments that parts replace. A `known` segment is not read
-    for its headers if it still has its size. With `for_replay`, all downloads are kept, because the replay
-    reads them again.
+    were. `unused_tail` has a line for each of its segments that parts replace. A file whose name is in
+    `known` is not read for its headers if it still has its size. With `for_replay`, all downloads are kept,
+    because the replay reads them again.
 
     `names` is the listing. `histories` has each timeline that a history file or `add_history` names.
     `problems` has the corrupt files that were loaded so far. `is_empty`: the directory has no segment, intact
@@ -117,7 +119,7 @@ class Catalog:
         directory: str,
         tail: str = "",
         prefetcher: Prefetcher | None = None,
-        known: Iterable[KnownSegment] = (),
+        known: Mapping[str, KnownSegment] | None = None,
         *,
         for_replay: bool = False,
     ) -> None:
@@ -135,7 +137,10 @@ class Catalog:
         self._paths: dict[_Key, list[str]] = {}  # the files that may hold a segment, best first
         self._indexes: dict[Timeline, list[int]] = {}
         self._loaded: dict[_Key, SegmentFile | None] = {}
-        self._known = {(one.scan.header.timeline, one.scan.header.first_index): one for one in known}
+        self._known = {f"{directory}/{name}": one for name, one in (known or {}).items()}
+        self._sizes: dict[str, int] = {}
+        self._unread_parts: set[str] = set()  # `_parts` has b"" for them
+        self._unread_histories: set[Timeline] = set()
         self._unread: set[_Key] = set()  # loaded from `known`
         self._scans: dict[tuple[str, bool], SegmentScan] = {}
         self._downloaded: dict[str, SegmentScan] = {}
@@ -144,6 +149,10 @@ class Catalog:
         self._parts = self._read_parts()
         for name in self.names:
             self._add_name(name)
+        for timeline in sorted(self._unread_histories, reverse=True):
+            if timeline not in self.histories:
+                self._add_history_file(timeline)
+        self.histories = dict(sorted(self.histories.items()))
         self.is_empty = not self._paths and not self._parts
         self._cold = {
             key for key, paths in self._paths.items() if self._is_remote and is_cold(disk, paths[0])
@@ -164,14 +173,24 @@ class Catalog:
 
     def add_history(self, history: History) -> None:
         """Add the timeline of a manifest's history, and all its ancestors."""
-        for count in range(1, len(history.records) + 1):
+        new: list[History] = []
+        for count in range(len(history.records), 0, -1):
             part = History(history.cluster_id, history.records[:count])
-            known = self.histories.setdefault(part.timeline, part)
-            if known != part:
+            known = self.histories.get(part.timeline)
+            if known == part:  # so are its ancestors
+                break
+            if known is not None:
                 raise WrongHistory(
                     f"two different histories of timeline {part.timeline}",
                     remedy="keep the files of one cluster",
                 )
+            new.append(part)
+        self.histories.update((part.timeline, part) for part in reversed(new))
+
+    def read_histories(self) -> None:
+        """Read the history files of ancestors too, so that `problems` has the corrupt ones."""
+        for timeline in sorted(self._unread_histories & self.histories.keys()):
+            self._add_history_file(timeline)
 
     def keep_only(self, cluster_id: bytes) -> None:
         """Forget the files of all other clusters."""
@@ -305,7 +324,7 @@ class Catalog:
         frame headers."""
         scan = self._scanned(segment.path, bodies)
         if scan is None and segment.path in self._parts:
-            scan, bodies = scan_part(self._parts[segment.path], segment.path), True
+            scan, bodies = scan_part(self.read(segment), segment.path), True
         elif scan is None:
             data, is_own = self.read(segment), self.is_tail(segment)
             scan = scan_segment(data, segment.path, bodies=bodies, may_be_open=is_own)
@@ -314,6 +333,10 @@ class Catalog:
         return scan
 
     def read(self, segment: SegmentFile) -> bytes:
+        if segment.path in self._unread_parts:
+            self._read_known_part(segment.path)
+        if segment.path in self._unreadable:
+            raise self._unreadable[segment.path]
         return self._parts.get(segment.path) or self.read_path(segment.path)
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
@@ -324,7 +347,26 @@ class Catalog:
     def listed_bytes(self, timeline: Timeline, first_index: int) -> int:
         """The size of a segment as the listing has it. It differs from its length if it is encrypted."""
         path = self._paths[timeline, first_index][0]
-        return len(self._parts[path]) if path in self._parts else self._disk.stat(path).size_bytes
+        is_read = path in self._parts and path not in self._unread_parts
+        return len(self._parts[path]) if is_read else self._size(path)
+
+    def known_files(self) -> dict[str, KnownSegment]:
+        """What the next catalog need not read again, by file name: the sealed segments that were scanned, and
+        the parts of timelines that have a child. Other parts are about to change."""
+        parents = {history.records[-1].parent for history in self.histories.values()}
+        known = {}
+        for name in self.names:
+            path = f"{self.directory}/{name}"
+            if path in self._parts and path not in self._unread_parts:
+                scan = _scan_complete_part(self._parts[path], path) if _part_key(path)[0] in parents else None
+                if scan is not None and path in self._sizes:
+                    known[name] = KnownSegment(self._size(path), scan)
+            elif path in self._unread_parts or (scan := self._scanned(path, False)) is None:
+                if path in self._known and self._loaded.get(_key_of(self._known[path].scan), True):
+                    known[name] = self._known[path]
+            elif scan.seal is not None:
+                known[name] = KnownSegment(self._size(path), scan)
+        return known
 
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
         """These segments are probably read next."""
@@ -351,7 +393,8 @@ class Catalog:
     def _seal(self, key: _Key) -> Seal | None:
         if (segment := self._load(key, False)) is None:
             return None
-        if (scan := self._scanned(segment.path, False)) is not None and scan.seal is not None:
+        scan = self._scanned(segment.path, False)
+        if scan is not None and (scan.seal is not None or segment.path in self._unread_parts):
             return scan.seal
         data = self._parts.get(segment.path) or self._spool.get(segment.path)
         return seal_in(data[-SEAL_BYTES_MAX:] if data else _read_end(self._disk, segment.path))
@@ -360,15 +403,13 @@ class Catalog:
 
     def _load(self, key: _Key, bodies: bool) -> SegmentFile | None:
         """None if no file of this segment can be used."""
+        if bodies and self._paths[key][-1] in self._unread_parts:
+            self._read_known_part(self._paths[key][-1])
         if key in self._loaded and not (bodies and key in self._unread):
             return self._loaded[key]
         path, segment = self._paths[key][0], None
         if not bodies and self._is_known(key):
-            size, scan = self._known[key]
-            segment = SegmentFile(
-                path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size
-            )
-            self._scans[path, False] = scan
+            segment = self._load_known(path, key)
             self._unread.add(key)
         else:
             self._scans.pop((path, False), None)
@@ -377,6 +418,23 @@ class Catalog:
             segment = next(filter(None, (self._load_file(path, key) for path in paths)), None)
         self._loaded[key] = segment
         return segment
+
+    def _load_known(self, path: str, key: _Key) -> SegmentFile:
+        size, scan = self._known[path]
+        self._scans[path, False] = scan
+        return SegmentFile(path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size)
+
+    def _read_known_part(self, path: str) -> None:
+        """Replace what was known about a part by its bytes."""
+        try:
+            self._parts[path] = self._prefetcher.read(path)
+        except FileNotFoundError as error:
+            raise _vanished(path) from error
+        except Corrupt as error:
+            self._unreadable[path] = error
+        self._unread_parts.remove(path)
+        del self._scans[path, False]
+        self._load_part(path)
 
     def _load_file(self, path: str, key: _Key) -> SegmentFile | None:
         try:
@@ -411,11 +469,20 @@ class Catalog:
         return scan or (downloaded if downloaded and (bodies or downloaded.end is End.SEALED) else None)
 
     def _is_known(self, key: _Key) -> bool:
-        is_archived = key in self._known and self._paths[key][0].endswith(names.SEGMENT)
-        return is_archived and self._known[key].bytes == self.listed_bytes(*key)
+        path = self._paths[key][0]
+        return path.endswith(names.SEGMENT) and self._is_unchanged(path)
+
+    def _is_unchanged(self, path: str) -> bool:
+        return path in self._known and self._known[path].bytes == self._size(path)
+
+    def _size(self, path: str) -> int:
+        """The size of a file when it was first asked for."""
+        if path not in self._sizes:
+            self._sizes[path] = self._disk.stat(path).size_bytes
+        return self._sizes[path]
 
     def _needs_file(self, key: _Key, bodies: bool) -> bool:
-        if key in self._unread:
+        if key in self._unread or self._paths[key][-1] in self._unread_parts:
             return bodies
         if key not in self._loaded:
             return bodies or not self._is_known(key)
@@ -430,13 +497,15 @@ class Catalog:
         if (key := names.parse_segment(name)) is not None:
             self._paths[key] = [path]
         elif (timeline := names.parse_history(name)) is not None:
-            self._add_history_file(path, timeline)
+            self._unread_histories.add(timeline)
         elif (timeline := names.parse_retired(name)) is not None:
             self.retired.add(timeline)
         elif names.parse_part(name) is None:
             self.unknown.append(name)
 
-    def _add_history_file(self, path: str, timeline: Timeline) -> None:
+    def _add_history_file(self, timeline: Timeline) -> None:
+        path = f"{self.directory}/{names.history_name(timeline)}"
+        self._unread_histories.remove(timeline)
         try:
             history = history_format.decode(read_file(self._disk, path), path)
             if history.timeline != timeline:
@@ -457,7 +526,8 @@ class Catalog:
         read: dict[str, bytes] = {}
         vanished: list[str] = []
         for _ in range(_LISTINGS):
-            listed = (f"{self.directory}/{name}" for name in self.names if names.parse_part(name))
+            listed = [f"{self.directory}/{name}" for name in self.names if names.parse_part(name)]
+            read |= dict.fromkeys(self._skip_known_parts(listed, read), b"")
             paths, vanished = [path for path in listed if path not in read], []
             for path, data in zip(paths, self._prefetcher.each(_read_part, paths), strict=True):
                 if data is None:
@@ -475,10 +545,21 @@ class Catalog:
             _part_key(path): (path, data) for path, data in sorted(read.items(), key=lambda p: len(p[1]))
         }
         for path in vanished:
-            remedy = "try again; if that fails, check the storage, and any proxy or link on the way"
-            self._unreadable[path] = Unavailable(f"{path} is listed, but was not found", remedy=remedy)
+            self._unreadable[path] = _vanished(path)
             longest[_part_key(path)] = path, b""
         return dict(sorted(longest.values()))
+
+    def _skip_known_parts(self, listed: list[str], read: Mapping[str, bytes]) -> set[str]:
+        """The parts that need not be read. One that overlaps another part or a tail is compared with it."""
+        keys = {path: _part_key(path) for path in listed}
+        counts = Counter(keys.values())
+        for path in keys.keys() - read.keys():
+            with contextlib.suppress(FileNotFoundError):  # the attempt to read it will tell
+                # Before the read: with a later size, a part that has grown since would seem to be known.
+                self._size(path)
+                if self._is_unchanged(path) and counts[keys[path]] == 1 and not self.tail:
+                    self._unread_parts.add(path)
+        return self._unread_parts
 
     def _is_superseded(self, part: str) -> bool:
         """Whether a complete segment of the archive has the first entry of this part."""
@@ -546,10 +627,17 @@ class Catalog:
 
     def _add_part(self, path: str) -> None:
         key, data = _part_key(path), self._parts[path]
-        if path not in self._unreadable and (len(data) < SEGMENT_HEADER_BYTES or not any(data)):
+        if path in self._unread_parts:
+            self._loaded[key] = self._load_known(path, key)
+        elif path in self._unreadable or (len(data) >= SEGMENT_HEADER_BYTES and any(data)):
+            self._load_part(path)
+        else:
             self.unknown.append(path.rpartition("/")[2])  # its writer was killed before it wrote the header
             return
         self._paths.setdefault(key, []).append(path)
+
+    def _load_part(self, path: str) -> None:
+        key, data = _part_key(path), self._parts[path]
         try:
             if path in self._unreadable:
                 raise self._unreadable[path]
@@ -563,6 +651,24 @@ def _part_key(path: str) -> _Key:
     key = names.parse_part(path.rpartition("/")[2])
     assert key is not None
     return key
+
+
+def _key_of(scan: SegmentScan) -> _Key:
+    return scan.header.timeline, scan.header.first_index
+
+
+def _scan_complete_part(data: bytes, path: str) -> SegmentScan | None:
+    """None unless the part is intact and ends with a frame. Only then does its size identify its content."""
+    try:
+        scan = scan_part(data, path)
+    except (Corrupt, FormatTooNew):
+        return None
+    return scan if _key_of(scan) == _part_key(path) and intact_frames(data, path).bytes == len(data) else None
+
+
+def _vanished(path: str) -> Unavailable:
+    remedy = "try again; if that fails, check the storage, and any proxy or link on the way"
+    return Unavailable(f"{path} is listed, but was not found", remedy=remedy)
 
 
 def _read_head(disk: Files, path: str) -> tuple[bytes, int]:

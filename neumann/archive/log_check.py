@@ -54,6 +54,7 @@ def check_log(
     problems: list[NeumannError] = []
     last: LogPoint | None = None
     files_read = 0
+    catalog.read_histories()
     for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
         files_read += is_read
         read = catalog.scan(segment, bodies=is_read)

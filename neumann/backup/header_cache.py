@@ -1,8 +1,9 @@
-"""A cache of what the headers of sealed segments say, so that commands read only the newer segments.
+"""A cache of what the headers of log files say, so that commands read only the newer files.
 
-A sealed segment never changes, so an entry counts as long as the file has the same size. `expire` writes the
-record after each backup. If it is missing or corrupt, commands are slower and have the same result. A restore
-reads the segments that it replays from their files, and a full verification reads all.
+A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
+size. A file that was uploaded late is therefore always read. Each backup adds the ends of earlier timelines,
+and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
+result. A restore reads the files that it replays, and a full verification reads all.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
@@ -25,18 +26,26 @@ from neumann.wal.segment_file import End, RestorePoint, Seal, SegmentScan
 _NAME = "headers"
 _PACKED_BYTES_MAX = 23 * 1024 * 1024
 """A record may have 32 MiB, with base64. That is enough for the newest 200,000 segments."""
+_END_SEGMENTS = 2
+"""A restore reads the clocks in this many markers at the end of a timeline."""
 
 
-def known_segments(repository: RepositoryFiles) -> list[KnownSegment]:
-    """The content of the cache."""
-    rows = msgpack.Unpacker(use_list=False)
-    rows.feed(base64.b64decode(repository.read_cache(LOG, _NAME).get("segments", "")))
-    return list(map(_known, rows))
+def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
+    """The content of the cache, by file name. The caller compares each size with a listing."""
+    record = repository.read_cache(LOG, _NAME)
+    known = {}
+    for row in _unpack(record.get("segments", "")):
+        segment = _known(row)
+        header = segment.scan.header
+        known[names.segment_name(header.timeline, header.first_index)] = segment
+    for name, last_ns, row in _unpack(record.get("parts", "")):
+        known[name] = _known(row, last_ns)
+    return known
 
 
 def open_log(repository: RepositoryFiles) -> Catalog:
     """The log of the repository, with what the cache knows about it."""
-    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_segments(repository))
+    return Catalog(repository.files, f"{repository.location}/{names.WAL}", known=known_files(repository))
 
 
 def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
@@ -49,28 +58,69 @@ def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
 
 def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:
     """Read the headers that are not known yet, and write all of them down."""
-    catalog, packed = catalog or open_log(repository), bytearray()
-    for segment in reversed(catalog.files):
-        scan = catalog.scan(segment, bodies=False)
-        if scan.seal is not None and not catalog.is_partial(segment):
-            size = catalog.listed_bytes(segment.timeline, segment.first_index)
-            packed += msgpack.packb(_row(size, scan, scan.seal))
-        if len(packed) > _PACKED_BYTES_MAX:
+    catalog = catalog or open_log(repository)
+    for segment in catalog.files:
+        catalog.scan(segment, bodies=False)
+    _write(repository, catalog)
+
+
+def remember_ends(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> None:
+    """Write down how the other timelines end, from their last client write on. Every restore asks for that,
+    and a store without a volume has a timeline for each run."""
+    others = [timeline for timeline in catalog.timelines if timeline != own]
+    for timeline in others:
+        entries = 0
+        for count, segment in enumerate(catalog.newest_first(timeline), 1):
+            entries += catalog.scan(segment, bodies=False).entries
+            if entries and count >= _END_SEGMENTS:
+                break
+    if others:
+        _write(repository, catalog)
+
+
+def _write(repository: RepositoryFiles, catalog: Catalog) -> None:
+    """Parts have a field of their own, which earlier releases ignore."""
+    segments = bytearray()
+    parts = bytearray()
+    packer = msgpack.Packer()
+    for name, known in reversed(catalog.known_files().items()):
+        if name.endswith(names.PART):
+            parts += packer.pack((name, known.scan.last_time_ns, _row(known)))
+        else:
+            segments += packer.pack(_row(known))
+        if len(segments) + len(parts) > _PACKED_BYTES_MAX:
             break
-    repository.write_record(LOG, _NAME, {"segments": base64.b64encode(packed).decode()})
+    record = {"segments": base64.b64encode(segments).decode(), "parts": base64.b64encode(parts).decode()}
+    repository.write_record(LOG, _NAME, record)
 
 
-def _row(size: int, scan: SegmentScan, seal: Seal) -> tuple[Any, ...]:
-    return size, scan.header, scan.last, scan.first_time_ns, scan.entries, scan.points, scan.ended_ns, seal
+def _unpack(text: str) -> Iterable[tuple[Any, ...]]:
+    rows = msgpack.Unpacker(use_list=False)
+    rows.feed(base64.b64decode(text))
+    yield from rows
 
 
-def _known(row: tuple[Any, ...]) -> KnownSegment:
-    size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
-    header, seal = SegmentHeader(cluster_id, Timeline(*timeline), *begin), Seal(*sealed)
-    named = tuple(RestorePoint(*point) for point in points)
-    return KnownSegment(
+def _row(known: KnownSegment) -> tuple[Any, ...]:
+    size, scan = known
+    return (
         size,
-        SegmentScan(
-            header, LogPoint(*last), first_ns, seal.time_ns, entries, End.SEALED, "", named, ended_ns, seal
-        ),
+        scan.header,
+        scan.last,
+        scan.first_time_ns,
+        scan.entries,
+        scan.points,
+        scan.ended_ns,
+        scan.seal,
     )
+
+
+def _known(row: tuple[Any, ...], last_ns: int = 0) -> KnownSegment:
+    """`last_ns` is the time of the last frame in a file that has no seal."""
+    size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
+    header = SegmentHeader(cluster_id, Timeline(*timeline), *begin)
+    seal = Seal(*sealed) if sealed else None
+    end = End.SEALED if seal else End.OPEN
+    last_ns = seal.time_ns if seal else last_ns
+    named = tuple(RestorePoint(*point) for point in points)
+    scan = SegmentScan(header, LogPoint(*last), first_ns, last_ns, entries, end, "", named, ended_ns, seal)
+    return KnownSegment(size, scan)

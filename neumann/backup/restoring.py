@@ -13,7 +13,7 @@ from typing import Any
 
 from neumann.archive.catalog import restore_points
 from neumann.archive.targets import Target, TargetKind
-from neumann.backup.header_cache import known_segments, open_log
+from neumann.backup.header_cache import known_files, open_log
 from neumann.backup.repository import BACKUP, Backup, RepositoryFiles
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
@@ -42,7 +42,7 @@ def planned(
     requested = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
     if repository is not None:
-        request = replace(request, repo=repository.location, known=known_segments(repository))
+        request = replace(request, repo=repository.location, known=known_files(repository))
     with plan_restore(env, request) as plan:
         if request.target != requested and plan.path.rejected:
             raise plan.path.rejected[0]  # the log has other rows at that backup's index

@@ -20,7 +20,7 @@ from neumann.archive.ownership import require_own
 from neumann.archive.read_back import read_back
 from neumann.archive.search import Query, search
 from neumann.archive.targets import parse_time
-from neumann.backup.header_cache import known_segments
+from neumann.backup.header_cache import known_files
 from neumann.backup.verify import LOG, Scope, Verification
 from neumann.cli import output
 from neumann.cli.backups.verify import check, finish
@@ -91,7 +91,7 @@ def _catalog(call: Call, files: Files, archive: ArchiveOptions, directory: str) 
     if archive.wal_dir:
         return Catalog(files, directory)
     with open_repository(call, archive.repo) as repository:
-        return Catalog(files, directory, known=known_segments(repository))
+        return Catalog(files, directory, known=known_files(repository))
 
 
 def _problem_lines(body: dict[str, Any]) -> list[str]:

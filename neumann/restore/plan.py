@@ -80,7 +80,7 @@ class Request:
     jobs: int = 0
     protect: str = ""
     """`[backup] protect` of the node that is restored."""
-    known: Sequence[KnownSegment] = field(default=(), repr=False)
+    known: Mapping[str, KnownSegment] = field(default_factory=dict, repr=False)
     """Cached metadata of the archive's segments."""
     is_automatic: bool = False
     """Whether `restore_if_missing` asks for this restore of `latest`, and not an operator."""
