@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.format.command import row_key, split_row_key, table_end
@@ -38,6 +38,14 @@ _INFINITIES = (math.inf, -math.inf)
 
 _ROWS_GUESSED = 1_000_000
 """A fixed guess: only the proportions of the costs matter."""
+
+_SELECTIVITY = {
+    **dict.fromkeys(COMPARISONS, 0.6),
+    **dict.fromkeys(EQUALITIES, 0.25),  # IN is one of them
+    **dict.fromkeys((65, 66, 71), 0.4),  # LIKE, GLOB and IS NULL
+    **dict.fromkeys((68, 69, 70), 0.8),  # !=, IS NOT and IS NOT NULL
+}
+"""The share of rows that is guessed to pass a filter, by SQLite's code for its operator."""
 
 
 class _Constraint(NamedTuple):
@@ -141,6 +149,8 @@ class VirtualTable:
             rows = read = 4 + 96 // joins
         else:
             rows, read = (_ROWS_GUESSED >> 2 * min(len(some), 2) for some in (taken, on_key))
+            # No filter may seem better than a range of keys, which also saves reading.
+            rows = max(round(rows * _selectivity(info, taken)), _ROWS_GUESSED >> 4)
         info.idxStr, info.estimatedRows, info.estimatedCost = str(len(self.plans)), rows, 10.0 * read
         if self._takes_lists and not {"eq", "is", "in"} & {one.operator for one in taken.values()}:
             taken |= lists  # only for a scan: beside an equality, this may be a lookup for each row of a join
@@ -303,6 +313,16 @@ class Cursor:
 
     def Close(self) -> None:
         self._runs, self._rows = iter(()), NO_ROWS
+
+
+def _selectivity(info: apsw.IndexInfo, taken: Container[int]) -> float:
+    """The share of rows that pass the filters which are left to SQLite. It makes no such estimate for a
+    virtual table, and would have no reason to start a join with the filtered one."""
+    return math.prod(
+        _SELECTIVITY.get(info.get_aConstraint_op(number), 1.0)
+        for number in range(info.nConstraint)
+        if number not in taken and info.get_aConstraint_usable(number)
+    )
 
 
 def _lookups(view: View, addresses: Sequence[str]) -> Iterator[Columns]:

@@ -74,6 +74,29 @@ def test_another_in_leaves_lookups_alone(shop, where):
     assert view.points == 4 and view.rows < ROWS
 
 
+@pytest.mark.parametrize("tables", ["users chosen JOIN users other", "users other JOIN users chosen"])
+@pytest.mark.parametrize(
+    "where",
+    [
+        "chosen.id IN (1, 2)",
+        "chosen.id IN (SELECT 1 UNION SELECT 2)",
+        "chosen.id = 1 OR chosen.id = 2",
+        "chosen.id BETWEEN 1 AND 2",
+        "chosen.id < 2",
+        "chosen.mail GLOB '?[12]@x'",
+        "chosen.id IN (1, 2) AND other.id BETWEEN 0 AND 1000",
+        "chosen.id < 2 AND other.id IS NOT NULL",
+    ],
+)
+def test_a_join_starts_with_the_filtered_table(shop, tables, where, monkeypatch):
+    decoded = []
+    unpack = columns.unpack_value
+    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(1) or unpack(packed))
+    sql = f"SELECT COUNT(*) FROM {tables} ON other.kind = chosen.kind WHERE {where}"
+    assert rows_of(shop, sql) == [(2 * ROWS,)]
+    assert len(decoded) <= 5 * 2 * ROWS
+
+
 def test_short_scans_do_not_index_a_whole_table(shop):
     view = Counting(shop)
     on = "u.key > o.user AND u.key < o.user || '1' AND u.kind = 'a'"
