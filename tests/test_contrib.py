@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from apscheduler.events import EVENT_JOB_SUBMITTED
+from apscheduler.executors.debug import DebugExecutor
 from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
 from apscheduler.schedulers.background import BackgroundScheduler
 
@@ -131,3 +133,90 @@ def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
         scheduler.remove_all_jobs()
         scheduler.shutdown()
         assert db.tables() == [] and store.get_next_run_time() is None
+
+
+@pytest.fixture
+def workers(tmp_path):
+    """Two paused schedulers on one store. Each runs a job between reading it and recording the run."""
+    with neumann.sync.open(tmp_path) as db:
+        schedulers = [
+            NeumannScheduler(
+                jobstores={"default": NeumannJobStore(db)},
+                executors={"default": DebugExecutor()},
+                job_defaults={"misfire_grace_time": None},
+                timezone=UTC,
+            )
+            for _ in range(2)
+        ]
+        for scheduler in schedulers:
+            scheduler.start(paused=True)
+        yield schedulers
+        for scheduler in schedulers:
+            scheduler.shutdown()
+
+
+during_the_run = []
+
+
+def work():
+    during_the_run.pop()()
+
+
+def run_once(leader, concurrently):
+    is_recorded = threading.Event()
+    during_the_run.append(concurrently)
+    leader.add_listener(lambda _: is_recorded.set(), EVENT_JOB_SUBMITTED)
+    leader.resume()
+    assert is_recorded.wait(60)
+
+
+@pytest.mark.parametrize("schedule", [{"trigger": "interval", "days": 1}, {"trigger": "date"}])
+@pytest.mark.parametrize(
+    ("change", "run_time"),
+    [
+        (lambda other: other.pause_job("a"), None),
+        (lambda other: other.reschedule_job("a", trigger="date", run_date=LATER), LATER),
+        (lambda other: other.add_job(int, "date", run_date=LATER, id="a", replace_existing=True), LATER),
+    ],
+)
+def test_a_run_does_not_undo_a_new_schedule(workers, schedule, change, run_time):
+    leader, other = workers
+    other.add_job(work, id="a", next_run_time=datetime.now(UTC), **schedule)
+    run_once(leader, lambda: change(other))
+    assert other.get_job("a").next_run_time == run_time
+
+
+def test_a_run_is_recorded_beside_another_change(workers):
+    leader, other = workers
+    now = datetime.now(UTC)
+    other.add_job(int, id="once")
+    other.add_job(work, "interval", days=1, id="daily", next_run_time=now)
+    run_once(leader, lambda: [job.modify(name="renamed") for job in other.get_jobs()])
+    [job] = other.get_jobs()
+    assert job.name == "renamed"
+    assert job.next_run_time > now
+
+
+def test_two_workers_change_different_fields(workers):
+    first, second = workers
+    first.add_job(int, "date", run_date=LATER, id="a")
+    outdated = first.get_job("a")
+    second.pause_job("a")
+    outdated.name = "renamed"
+    first._lookup_jobstore("default").update_job(outdated)
+    assert second.get_job("a").name == "renamed"
+    assert second.get_job("a").next_run_time is None
+
+
+def test_an_old_worker_keeps_the_job_of_a_new_release(workers, monkeypatch, caplog):
+    old, new = workers
+    new.add_job(work, id="a")
+    store = old._lookup_jobstore("default")
+    with monkeypatch.context() as old_release:
+        old_release.delitem(globals(), "work")
+        assert old.get_jobs() == []
+        assert store.get_due_jobs(LATER) == []
+        assert store.get_next_run_time() is None
+    assert len([record for record in caplog.records if record.exc_info]) == 1
+    run_once(new, int)
+    assert new.get_jobs() == []

@@ -2,14 +2,19 @@
 
 Each job has two rows, which one batch writes: key("job", id) with its state, and key("due", time, id) unless
 it is paused. So a wakeup reads only the jobs that are due.
+
+APScheduler reads a job, changes it and writes all of it back, under a lock that other processes do not share.
+So a loaded job remembers what was read, and the store applies only the difference.
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from typing import Any
 
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
@@ -21,6 +26,9 @@ from neumann.env.clock import RealClock
 from neumann.errors import ConditionFailed, NeumannError
 from neumann.format.command import prefix_end
 from neumann.format.times import NS_PER_S
+
+_WORK = frozenset({"func", "args", "kwargs", "trigger", "next_run_time"})
+"""The fields that say what a job runs, and when."""
 
 
 class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
@@ -44,87 +52,157 @@ class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
         return wait_s
 
 
+class _LoadedJob(Job):  # type: ignore[misc]
+    """`pickled` is its state as it was last read or written."""
+
+    pickled: bytes
+
+
+class _Wakeup(threading.local):
+    """The due jobs that this thread is starting, by id. APScheduler begins a wakeup with `get_due_jobs`,
+    records each run with `update_job` or `remove_job`, and ends with `get_next_run_time`."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, _LoadedJob] = {}
+
+
 class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
     """Keeps jobs in one table of a sync store, which the caller opens and closes."""
 
     def __init__(self, db: neumann.sync.Store, table: str = "apscheduler_jobs") -> None:
         super().__init__()
-        self._db, self._table = db, table
+        self._db = db
+        self._table = table
+        self._wakeup = _Wakeup()
+        self._unloadable: dict[str, int] = {}
+        """The revision of each job that this process has failed to load, by id."""
 
     def lookup_job(self, job_id: str) -> Job | None:
         row = self._db.get(self._table, key("job", job_id))
-        return None if row is None else self._restore(row)
+        return None if row is None else self._load(row)
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         due = self._db.scan(self._table, start=key("due"), stop=prefix_end(key("due", now)))
         entries = {key("job", split_key(row.key)[2]): row.key for row in due}
         rows = self._db.get_many(self._table, entries)
         # Another process may have removed, paused or rescheduled a job since the scan.
-        return self._restore_all(row for row in rows if row and row.value["due"] == entries[row.key])
+        jobs = self._load_all(row for row in rows if row and row.value["due"] == entries[row.key])
+        self._wakeup.jobs = {job.id: job for job in jobs}
+        return jobs
 
     def get_next_run_time(self) -> datetime | None:
-        first = next(self._db.scan(self._table, prefix=key("due"), limit=1), None)
-        return None if first is None else split_key(first.key)[1]
+        self._wakeup.jobs = {}
+        for row in self._db.scan(self._table, prefix=key("due"), limit=len(self._unloadable) + 1):
+            # A job that cannot be loaded stays due, and would wake the scheduler without a pause.
+            if row.revision > self._unloadable.get(split_key(row.key)[2], 0):
+                run_time: datetime = split_key(row.key)[1]
+                return run_time
+        return None
 
     def get_all_jobs(self) -> list[Job]:
         rows = self._db.scan(self._table, prefix=key("job"))
-        return self._restore_all(sorted(rows, key=lambda row: (not row.value["due"], row.value["due"])))
+        return self._load_all(sorted(rows, key=lambda row: (not row.value["due"], row.value["due"])))
 
     def add_job(self, job: Job) -> None:
         try:
-            self._write(job.id, None, job)
+            self._write(job.id, None, job.__getstate__())
         except ConditionFailed:
             raise ConflictingIdError(job.id) from None
 
     def update_job(self, job: Job) -> None:
-        self._replace(job.id, job)
+        records_run = self._wakeup.jobs.get(job.id) is job
+        for row in self._attempts(job.id):
+            if records_run and self._has_changed(job, row, {"next_run_time"}):
+                return  # another process has paused or rescheduled the job
+            with suppress(ConditionFailed):
+                self._write(job.id, row, _merged(job, row))
+                break
+        if isinstance(job, _LoadedJob):
+            job.pickled = pickle.dumps(job.__getstate__())
 
     def remove_job(self, job_id: str) -> None:
-        self._replace(job_id, None)
+        finished = self._wakeup.jobs.pop(job_id, None)
+        for row in self._attempts(job_id):
+            if finished is not None and self._has_changed(finished, row, _WORK):
+                return None  # as if the job had been added again after its last run
+            with suppress(ConditionFailed):
+                return self._write(job_id, row, None)
 
     def remove_all_jobs(self) -> None:
+        self._wakeup.jobs = {}
         for row in self._db.scan(self._table, prefix=key("job")):
             with suppress(JobLookupError):
                 self.remove_job(split_key(row.key)[1])
 
-    def _replace(self, job_id: str, job: Job | None) -> None:
+    def _attempts(self, job_id: str) -> Iterator[Row]:
+        """The current row of a job, for each attempt at a conditional write."""
         while row := self._db.get(self._table, key("job", job_id)):
-            with suppress(ConditionFailed):
-                return self._write(job_id, row, job)
+            yield row
         raise JobLookupError(job_id)
 
-    def _write(self, job_id: str, old: Row | None, job: Job | None) -> None:
+    def _has_changed(self, job: _LoadedJob, row: Row, fields: Iterable[str]) -> bool:
+        """Whether one of these fields was changed in the store after the job was read."""
+        if row.value["state"] == job.pickled:
+            return False
+        if not self._load_all([row]):  # another release has replaced it
+            return True
+        return not _changes(job.pickled, row.value["state"]).keys().isdisjoint(fields)
+
+    def _write(self, job_id: str, old: Row | None, state: dict[str, Any] | None) -> None:
         """Replace the rows of a job, unless they have changed since `old` was read."""
-        table, name, revision = self._table, key("job", job_id), old.revision if old else None
+        table = self._table
+        name = key("job", job_id)
+        revision = old.revision if old else None
         operations: list[Operation] = [Delete(table, old.value["due"])] if old and old.value["due"] else []
-        if job is None:
+        if state is None:
             operations.append(Delete(table, name, revision))
         else:
-            due = key("due", job.next_run_time, job_id) if job.next_run_time else ""
-            value = {"due": due, "state": pickle.dumps(job.__getstate__())}
+            due = key("due", state["next_run_time"], job_id) if state["next_run_time"] else ""
+            value = {"due": due, "state": pickle.dumps(state)}
             operations.append(Put(table, name, value, if_absent=old is None, if_revision=revision))
             if due:
                 operations.append(Put(table, due, {}))
         self._db.batch(operations)
 
-    def _restore(self, row: Row) -> Job:
-        job = Job.__new__(Job)
-        job.__setstate__(pickle.loads(row.value["state"]))
-        job._scheduler, job._jobstore_alias = self._scheduler, self._alias
+    def _load(self, row: Row) -> _LoadedJob:
+        job: _LoadedJob = _LoadedJob.__new__(_LoadedJob)
+        job.pickled = row.value["state"]
+        job.__setstate__(pickle.loads(job.pickled))
+        job._scheduler = self._scheduler
+        job._jobstore_alias = self._alias
         return job
 
-    def _restore_all(self, rows: Iterable[Row]) -> list[Job]:
-        """Like APScheduler's own stores, this removes a job that cannot be loaded: it would stay due."""
+    def _load_all(self, rows: Iterable[Row]) -> list[Job]:
+        """Skip a job that cannot be loaded, but keep it: a worker of another release may be able to."""
         jobs = []
         for row in rows:
+            job_id = split_key(row.key)[1]
             try:
-                jobs.append(self._restore(row))
+                jobs.append(self._load(row))
             except Exception:
-                job_id = split_key(row.key)[1]
-                self._logger.exception('Unable to restore job "%s" -- removing it', job_id)
-                with suppress(ConditionFailed):
-                    self._write(job_id, row, None)
+                if self._unloadable.get(job_id) != row.revision:
+                    self._logger.exception(
+                        'Skipping job "%s", which cannot be loaded; call remove_job if it is obsolete', job_id
+                    )
+                self._unloadable[job_id] = row.revision
+            else:
+                self._unloadable.pop(job_id, None)
         return jobs
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} (table={self._table})>"
+
+
+def _merged(job: Job, row: Row) -> dict[str, Any]:
+    """The state in the row, with the changes to this job. A job that was not loaded replaces all of it."""
+    state: dict[str, Any] = job.__getstate__()
+    if isinstance(job, _LoadedJob) and job.pickled != row.value["state"]:
+        return {**pickle.loads(row.value["state"]), **_changes(job.pickled, pickle.dumps(state))}
+    return state
+
+
+def _changes(before: bytes, after: bytes) -> dict[str, Any]:
+    """The fields that differ between two pickled states. Triggers, and many arguments, do not define `==`."""
+    old = pickle.loads(before)
+    new = pickle.loads(after)
+    return {name: value for name, value in new.items() if pickle.dumps(value) != pickle.dumps(old.get(name))}
