@@ -35,11 +35,6 @@ WORKDIR /var/lib/neumann
 VOLUME /var/lib/neumann
 EXPOSE 7878 9090
 # A node that does not serve is unhealthy. `docker inspect` shows its answer: why, and what to do.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["python3", "-c", "\
-import http.client, sys;\
-node = http.client.HTTPConnection('127.0.0.1', 9090, timeout=4);\
-node.request('GET', '/health');\
-answer = node.getresponse();\
-print(answer.read().decode());\
-sys.exit(answer.status != 200)"]
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 \
+  CMD ["python3", "-P", "-m", "neumann.cli.healthcheck"]
 CMD ["neumann"]

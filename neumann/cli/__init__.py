@@ -2,6 +2,7 @@
 
 server.py       `neumann`
 admin.py        the entry point of `neumann-admin`
+healthcheck.py  the HEALTHCHECK of the image
 commands.py     its commands, and the module of each
 call.py         the options that all commands share
 options.py      --repo, --data-dir and recovery targets

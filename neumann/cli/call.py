@@ -30,7 +30,6 @@ if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for 
     from neumann.env.tls import Tls
 
 DEFAULT_TIMEOUT_S = 60.0
-_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 @dataclass(frozen=True)
@@ -73,7 +72,7 @@ class Call:
                 return LocalEndpoint(directory, timeout_s=self.timeout_s)
         if url is None:
             host, port = split_address(self._here[0])
-            host = _WILDCARDS.get(host, host)
+            host = settings.WILDCARDS.get(host, host)
             scheme = "https" if self._security.tls in ("prefer", "require") else "http"
             url = f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
         context = self._context if url.startswith("https:") else None

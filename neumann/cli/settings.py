@@ -16,6 +16,8 @@ from neumann.config import Config
 from neumann.errors import BadInput, ConfigError
 
 DEFAULT_PATH = "/etc/neumann/config.toml"
+WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+"""Where this machine reaches a node that listens on all addresses."""
 
 
 def config_path(path: str | None) -> str | None:

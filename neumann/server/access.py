@@ -177,14 +177,17 @@ class Access:
         if port == "rpc" and hasattr(error, "verify_message"):
             self.tls.handshake_failed(host, error)
 
-    def count_unprotected(self, port: str, transport: asyncio.BaseTransport, caller: Caller) -> None:
-        """Count what `require` would refuse, and log the first time of each host."""
+    def count_unprotected(
+        self, port: str, transport: asyncio.BaseTransport, caller: Caller, *, is_public: bool = False
+    ) -> None:
+        """Count what `require` would refuse, and log the first time of each host. A public route, such as
+        that of a health check, never needs a credential."""
         if self._loaded.certificates.mode not in ("accept", "prefer"):
             return
         host = host_of(transport)
         if not is_encrypted(transport):
             self._count(f"{port} without TLS", host)
-        if not caller.may:
+        if not caller.may and not is_public:
             self._count(f"{port} without a credential", host)
 
     def _count(self, what: str, host: str) -> None:

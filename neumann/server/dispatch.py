@@ -11,7 +11,7 @@ from neumann.env.tls import name_of_peer
 from neumann.errors import BadInput, Forbidden, NeumannError, Unauthorized, Unavailable
 from neumann.format.times import NS_PER_S
 from neumann.node.node import Node
-from neumann.server.access import ANONYMOUS, Access, Caller, allows, host_of, refusal
+from neumann.server.access import ANONYMOUS, ANYBODY, Access, Caller, allows, host_of, refusal
 from neumann.server.audit import log_call
 from neumann.server.connections import Connections
 from neumann.server.http import HttpCounters, error_response
@@ -70,7 +70,7 @@ class Dispatch:
             except Forbidden:
                 caller = _OTHER_ORIGIN
                 raise
-            caller = self._caller(request)
+            caller = self._caller(request, route)
             self._admit(request, route, caller)
             if route is None:
                 reply = _no_route(request, sorted(methods))
@@ -97,7 +97,7 @@ class Dispatch:
         self._counters.count(path, reply.status, self._clock.monotonic_ns() - started_ns)
         return reply
 
-    def _caller(self, request: Request) -> Caller:
+    def _caller(self, request: Request, route: Route | None) -> Caller:
         """Authenticate the caller. Closes a connection that is no longer allowed."""
         transport = request.connection.transport
         if transport is None:  # without its certificate, the caller cannot be authenticated
@@ -112,7 +112,8 @@ class Dispatch:
         if token[:7].lower() == "bearer ":
             token = token[7:].lstrip(" ")
         caller = access.caller(token, name_of_peer(transport), self._node.is_member)
-        access.count_unprotected("HTTP", transport, caller)
+        is_public = route is not None and route.role == ANYBODY
+        access.count_unprotected("HTTP", transport, caller, is_public=is_public)
         return caller
 
     def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:
@@ -129,7 +130,7 @@ class Dispatch:
                 continue
             transport = request.connection.transport
             try:
-                self._admit(request, route, self._caller(request))
+                self._admit(request, route, self._caller(request, route))
             except (Unauthorized, Unavailable):
                 if transport is not None:
                     transport.abort()
