@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 from neumann.backends.base import Backend, Entry
 from neumann.backends.directory import DirectoryBackend
-from neumann.backends.location import normalize, parse
+from neumann.backends.location import SCHEMES, normalize, parse
 from neumann.env.disk import RealDisk, inherit_owner
 from neumann.env.interfaces import Disk, Files, FileStat, ReadableFile
 from neumann.errors import AccessDenied, BadInput, WrongKey
@@ -23,9 +23,13 @@ _COLD = Entry(0, is_cold=True)
 
 
 class Backends:
-    """The open backends of one process or command. Any number of threads may share it."""
+    """The open backends of one process or command. Any number of threads may share it.
 
-    def __init__(self, disk: Disk, token: bytes = b"") -> None:
+    With a `profile`, they are for one object store, and use its credentials and endpoint.
+    """
+
+    def __init__(self, disk: Disk, token: bytes = b"", *, profile: str = "") -> None:
+        self.profile = profile
         self.disk = disk
         created = inherit_owner if isinstance(disk, RealDisk) else lambda path: None
         self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token, created)}
@@ -168,9 +172,15 @@ class Backends:
                 if f"{normal}/".startswith(f"{location}/"):
                     return backend, normal[len(location) + 1 :]
         module, root, key = parse(path)
+        if self.profile and module not in SCHEMES.values():
+            raise BadInput(
+                f"the profile {self.profile!r} does not apply to {path}",
+                remedy="name an s3:// location, or leave out the profile",
+            )
         with self._lock:
             if root not in self._roots:
-                self._roots[root] = importlib.import_module(module).connect(root)
+                connect = importlib.import_module(module).connect
+                self._roots[root] = connect(root, self.profile) if self.profile else connect(root)
             return self._roots[root], key
 
 

@@ -93,17 +93,17 @@ class _Learned:
     """The paths that were found in an archive tier of Intelligent-Tiering."""
 
 
-def connect(root: str) -> Backend:
-    """The backend of `s3://bucket`."""
-    return S3Backend(root)
+def connect(root: str, profile: str = "") -> Backend:
+    """The backend of `s3://bucket`, with a profile of the `aws` command if one is named."""
+    return S3Backend(root, profile)
 
 
 class S3Backend(Backend):
-    def __init__(self, location: str) -> None:
+    def __init__(self, location: str, profile: str = "") -> None:
         super().__init__(location)
         self._root = parse(location).root
         self._bucket = self._root.partition("://")[2]
-        self._client = Client(_TRIES)
+        self._client = Client(_TRIES, profile)
         self._learned = _Learned()
 
     def close(self) -> None:

@@ -22,9 +22,10 @@ _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
 class Client:
     """Created at first use, and again when the files of the `aws` command change or after `distrust`."""
 
-    def __init__(self, tries: int) -> None:
+    def __init__(self, tries: int, profile: str = "") -> None:
         self.secrets = Secrets()
         self._tries = tries
+        self._profile = profile
         self._lock = threading.Lock()
         self._connected: tuple[Any, Any] | None = None
         self._connected_at = 0.0
@@ -39,7 +40,7 @@ class Client:
             if self._connected is None or is_due or versions != self._versions:
                 try:
                     with self.secrets.kept_out_of_logs():
-                        self._connected = _connect(self._tries, self.secrets, self._refresh)
+                        self._connected = _connect(self._tries, self._profile, self.secrets, self._refresh)
                 except ConfigError as error:
                     if self._connected is None:
                         raise
@@ -78,9 +79,12 @@ def _version(path: str) -> object:
 
 
 def _connect(
-    tries: int, secrets: Secrets, refresh: Callable[[Callable[[], object]], object]
+    tries: int, profile: str, secrets: Secrets, refresh: Callable[[Callable[[], object]], object]
 ) -> tuple[Any, Any]:
-    """botocore's errors, and a client with the settings of the `aws` command."""
+    """botocore's errors, and a client with the settings of the `aws` command.
+
+    The keys, region and endpoint of a `profile` override the variables, which describe another site.
+    """
     try:
         from botocore import exceptions
         from botocore.config import Config
@@ -96,18 +100,21 @@ def _connect(
         response_checksum_validation="when_required",
     )
     install_log_filter()
-    session = Session()
-    if region := os.environ.get("AWS_REGION"):
-        session.set_config_variable("region", region)  # the client that assumes a role needs it too
+    session = Session(profile=profile or None)
     try:
         secrets.read_settings(session.full_config["profiles"].values())
+        settings = session.get_scoped_config() if profile else {}
+        if region := settings.get("region") or os.environ.get("AWS_REGION"):
+            session.set_config_variable("region", region)  # the client that assumes a role needs it too
         if not _may_have_role():
             session.get_component("credential_provider").remove("iam-role")
         if (credentials := session.get_credentials()) is None:
             raise _no_credentials("none were found")
         current = credentials.get_frozen_credentials  # botocore calls it to sign each request
         credentials.get_frozen_credentials = lambda: refresh(current)
-        return exceptions, session.create_client("s3", config=config)
+        services = session.full_config.get("services", {}).get(settings.get("services"), {})
+        endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
+        return exceptions, session.create_client("s3", endpoint_url=endpoint, config=config)
     except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
         raise _no_credentials(secrets.redact(error)) from None
     except (exceptions.BotoCoreError, ValueError) as error:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from neumann.backends.router import Backends
 from neumann.backup.repository import RepositoryFiles
+from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
 from neumann.errors import StorageFailed
 from neumann.runtime import file_env
@@ -26,9 +27,9 @@ def open_repository(env: Env, location: str, key_file: str) -> RepositoryFiles:
 
 
 @contextlib.contextmanager
-def opened(location: str, key_file: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
+def opened(location: str, key_file: str = "", profile: str = "") -> Iterator[tuple[Env, RepositoryFiles]]:
     """The repository with an Env of its own, for one call of the library. OSError becomes StorageFailed."""
-    env = file_env()
+    env = file_env(Backends(RealDisk(), profile=profile))
     with opened_in(env, location, key_file) as repository:
         yield env, repository
 

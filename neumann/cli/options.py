@@ -82,9 +82,9 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
     return run
 
 
-def open_backends() -> contextlib.closing[Backends]:
+def open_backends(profile: str = "") -> contextlib.closing[Backends]:
     """Access to files here, on other hosts and in object stores, while the `with` block runs."""
-    return contextlib.closing(Backends(RealDisk()))
+    return contextlib.closing(Backends(RealDisk(), profile=profile))
 
 
 def local(path: str | None) -> str:
@@ -178,7 +178,9 @@ def repo_option(function: Any) -> Any:
 
 
 @contextlib.contextmanager
-def open_repository(call: Call, repo: str | None, *, create: bool = False) -> Iterator[RepositoryFiles]:
+def open_repository(
+    call: Call, repo: str | None, *, create: bool = False, profile: str = ""
+) -> Iterator[RepositoryFiles]:
     """The repository of backups in --repo, or the configured one, while the `with` block runs."""
     from neumann.backup import access
     from neumann.runtime import file_env
@@ -186,7 +188,7 @@ def open_repository(call: Call, repo: str | None, *, create: bool = False) -> It
     name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
     if not name:
         raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
-    with open_backends() as files:
+    with open_backends(profile) as files:
         if create:
             files.backend(name).make_directory()
         yield access.open_repository(file_env(files), name, call.key_file)
