@@ -205,6 +205,7 @@ async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
 async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
     if replica.protector is not None:
         await replica.protector.refresh()
+        await replica.protector.refresh_copy()
     return status.cluster_status(replica, replica.archiving.archiver)
 
 

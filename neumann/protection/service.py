@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from dataclasses import replace
 
 from neumann.backup.access import backends_of
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.status import ProtectionStatus
 from neumann.node import status
 from neumann.node.node import Node
+from neumann.protection.copy_watch import CopyWatch
 from neumann.protection.hedging import Calls
 from neumann.protection.leadership import Leadership
 from neumann.replica.context import Context
@@ -32,6 +34,7 @@ class Protection:
         self._node = node
         self._calls = Calls(node.env)
         self._leadership: Leadership | None = None
+        self._copy_watch = CopyWatch(node, self._calls, self._current)
         self._is_leading = False
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
@@ -43,9 +46,8 @@ class Protection:
     def start(self) -> None:
         """Attach to the node. `Node.stop` archives the tail of the log and then closes this."""
         self._node.host.protector = self
-        self._tasks = [
-            asyncio.get_running_loop().create_task(work) for work in (self._supervise(), self._warm_up())
-        ]
+        loops = self._supervise(), self._warm_up(), self._copy_watch.run()
+        self._tasks = [asyncio.get_running_loop().create_task(loop) for loop in loops]
 
     async def close(self) -> None:
         """Stop all work. The node calls this."""
@@ -136,12 +138,16 @@ class Protection:
         await leadership.upload(path, name)
 
     def status(self) -> ProtectionStatus | None:
-        leadership = self._current()
-        return leadership.status() if leadership is not None else None
+        if (leadership := self._current()) is None:
+            return None
+        return replace(leadership.status(), copy=self._copy_watch.status())
 
     async def refresh(self) -> None:
         if (leadership := self._current()) is not None:
             await leadership.refresh()
+
+    async def refresh_copy(self) -> None:
+        await self._copy_watch.refresh()
 
     def hurry(self, through: int) -> None:
         self._hurried_through = max(self._hurried_through, through)

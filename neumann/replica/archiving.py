@@ -62,6 +62,10 @@ class Protector(Protocol):
         """Bring the status up to date, if that takes no more than a short time."""
         ...
 
+    async def refresh_copy(self) -> None:
+        """Bring the status of the off-site copy up to date, if that takes no more than a short time."""
+        ...
+
     def hurry(self, through: int) -> None:
         """Upload the log through this index without waiting for `upload_interval`."""
         ...
