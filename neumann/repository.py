@@ -164,17 +164,21 @@ class Repository:
         confirm: bool = False,
         keep_days: int | None = None,
         keep_min: int | None = None,
+        keep_weekly_days: int | None = None,
         progress: Progress | None = None,
     ) -> expire.Expiry:
         """Apply the retention policy, or without `confirm` report what that would do.
 
-        One run marks files, and a run at least an hour later deletes them. `keep_days` and `keep_min` replace
-        the defaults of `[backup] keep_full_days` and `keep_min`.
+        One run marks files, and a run at least an hour later deletes them. The limits replace the defaults
+        of `[backup] keep_full_days`, `keep_min` and `keep_weekly_days`.
         """
-        for name, value in (("keep_days", keep_days), ("keep_min", keep_min)):
+        limits = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
+        for name, value in limits.items():
             if value is not None and not value >= 1:  # also NaN
                 raise BadInput(f"{name} must be at least 1, not {value}")
         keep = Keep.of(BackupConfig(), keep_days, keep_min)
+        if keep_weekly_days is not None:
+            keep = keep._replace(weekly_days=keep_weekly_days)
         with opened(self.location, self._key_file) as (env, files):
             return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
 
@@ -195,19 +199,28 @@ class Repository:
         with opened(self.location, self._key_file) as (env, files):
             return manage.delete(files, backup, env.clock.wall_ns(), force=force)
 
-    def copy_to(self, other: Repository | PathLike, *, progress: Progress | None = None) -> copy.CopyResult:
+    def copy_to(
+        self,
+        other: Repository | PathLike,
+        *,
+        backups_only: bool = False,
+        target_profile: str = "",
+        progress: Progress | None = None,
+    ) -> copy.CopyResult:
         """Copy what `other` lacks, and check every byte on the way. Nothing is deleted there.
 
         A location gets the key of this repository. To convert, pass a `Repository` with another key or none.
+        `backups_only` copies the newest verified backup and the pinned ones, without the log.
+        `target_profile` is the AWS profile for `other`.
         """
         target = (
             other if isinstance(other, Repository) else Repository(other, encryption_key_file=self._key_file)
         )
         with (
             opened(self.location, self._key_file) as (env, files),
-            opened(target.location, target._key_file) as (_, there),
+            opened(target.location, target._key_file, target_profile) as (_, there),
         ):
-            return copy.copy(files, there, env.clock.wall_ns, progress)
+            return copy.copy(files, there, env.clock.wall_ns, progress, backups_only=backups_only)
 
 
 def _target(

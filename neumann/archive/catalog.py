@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from neumann.archive import backups_only
 from neumann.backends.prefetch import Prefetcher
 from neumann.backends.router import find_cold, is_cold, is_plain_file, parallel_reads, require_warm
 from neumann.env.files import read_file
@@ -500,7 +501,7 @@ class Catalog:
             self._unread_histories.add(timeline)
         elif (timeline := names.parse_retired(name)) is not None:
             self.retired.add(timeline)
-        elif names.parse_part(name) is None:
+        elif names.parse_part(name) is None and name != backups_only.MARKER:
             self.unknown.append(name)
 
     def _add_history_file(self, timeline: Timeline) -> None:

@@ -12,6 +12,7 @@ import contextlib
 import posixpath
 from collections.abc import Collection, Iterator
 
+from neumann.archive import backups_only
 from neumann.backends.base import Backend
 from neumann.errors import Corrupt, NeumannError, RefusedByState, WrongHistory
 from neumann.format import history as history_format
@@ -31,7 +32,8 @@ def read_owners(
     has_history = False
     for name, key in keys.items():
         with contextlib.suppress(Corrupt, skip):
-            if names.parse_history(name) and (stored := backend.read(key)) is not None:
+            holds_history = names.parse_history(name) or name == backups_only.MARKER
+            if holds_history and (stored := backend.read(key)) is not None:
                 yield history_format.decode(stored.data, backend.path(key)).cluster_id
                 has_history = True
     for name, key in keys.items():

@@ -16,7 +16,7 @@ import posixpath
 from bisect import bisect_left
 from typing import NamedTuple
 
-from neumann.archive import ownership
+from neumann.archive import backups_only, ownership
 from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.env.files import FULL, read_file
@@ -103,6 +103,8 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
     try:
         _check_archive(target, file, create)
         did = _put(target, file)
+        if file.history is not None:
+            backups_only.end(target)
     except OSError as error:
         raise _failed(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)

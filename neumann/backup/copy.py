@@ -1,7 +1,8 @@
 """Copies a repository to a second location, transferring only what is missing there.
 
 Afterwards the target can restore everything that the source could when the copy started. That includes the
-partial segments at the end of each timeline, which stay partial forever if the cluster was lost.
+partial segments at the end of each timeline, which stay partial forever if the cluster was lost. The
+exceptions are what has expired at the target, and `backups_only`: see copy_selection.py.
 
 Everything is verified in transit: the log by `archive/push.py`, and each backup by `create.py`, which writes
 the manifest last. A copy can therefore be killed, repeated, or run concurrently with another. It deletes
@@ -11,22 +12,32 @@ neither backups nor log at the target: `expire` runs separately in each reposito
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
 from neumann.archive import claim
+from neumann.archive.backups_only import start as start_backups_only
 from neumann.archive.catalog import Catalog
 from neumann.archive.ownership import require_own
 from neumann.archive.push import push
 from neumann.backup import inventory, upload
 from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
+from neumann.backup.copy_records import CopyRun, record_copy
+from neumann.backup.copy_selection import (
+    Selection,
+    Site,
+    check_mode,
+    newest_data_ns,
+    select_all,
+    select_backups,
+)
+from neumann.backup.expired import track_expired
 from neumann.backup.extent import missing_log, note_log
-from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.integrity import missing_backup
 from neumann.backup.losses import read_losses
 from neumann.backup.manage import write_pin
-from neumann.backup.repository import BACKUP, CLUSTER, COPY, PIN, Backup, RepositoryFiles
+from neumann.backup.repository import BACKUP, CLUSTER, LOG, PIN, Backup, RepositoryFiles
 from neumann.backup.verify import Scope, verify
 from neumann.env.files import read_file, size_of
 from neumann.env.interfaces import ReadableFile
@@ -42,16 +53,17 @@ from neumann.errors import (
 )
 from neumann.format import history as history_format
 from neumann.format import names
-from neumann.format.checksum import digest
 from neumann.format.ids import Timeline
 from neumann.format.manifest import layout_digest
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.remedy import admin_command
 from neumann.snapshot.publish import table_path
 from neumann.store.table_reader import Table
 from neumann.wal.segment_file import End, intact_frames, scan_part
+
+_Work = dict[str, Callable[[], int | None]]
+"""Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""
 
 
 class CopyResult(NamedTuple):
@@ -82,45 +94,85 @@ def copy(
     target: RepositoryFiles,
     clock: Callable[[], int],
     progress: Progress | None = None,
+    *,
+    backups_only: bool = False,
 ) -> CopyResult:
-    """Copy what the target lacks. Raises WrongHistory if the target belongs to another cluster.
+    """Copy what the target lacks, or with `backups_only` the newest verified backup and the pinned ones.
 
-    `progress` counts backups and log files.
+    Raises WrongHistory if the target belongs to another cluster, and RefusedByState if it is a copy in the
+    other mode. `progress` counts backups and log files.
     """
-    if _resolved(source.location) == _resolved(target.location):
+    if _is_same(source, target):
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
     recorded, backups = source.record_names(BACKUP), source.backups()
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
-    parts = {name: _read_part(source, name) for name in _log(source) if names.parse_part(name)}
+    part_names = [] if backups_only else list(filter(names.parse_part, _log(source)))
+    parts = {name: _read_part(source, name) for name in part_names}
     listed = _log(source)
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
     _refuse_dangling(source, backups, parts)
-    held = target.backups(with_records=False)
-    here, there = with_histories(open_log(source), backups), with_histories(open_log(target), held)
-    _check_owner(here, backups, there, held, target)
-    target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
-    present = {backup.id for backup in held if backup.is_complete}
+    here = Site.of(source, backups)
+    there = Site.of(target, target.backups(with_records=False))
+    selection = _prepare(here, there, listed, backups_only=backups_only)
     lost = read_losses(target)
     passed = verified(read_checks(target)) | dict.fromkeys(lost.backups, False)
-    present = {name for name in present if passed.get(name)}  # a killed copy has not written its check
-    skipped = present | inventory.unfinished(source, backups)
-    missing = {backup.id: backup for backup in reversed(backups) if backup.id not in skipped}
+    # A killed copy has not written its check.
+    present = {backup.id for backup in there.backups if backup.is_complete and passed.get(backup.id)}
+    wanted = selection.backups - present - inventory.unfinished(source, backups)
+    missing = {backup.id: backup for backup in reversed(backups) if backup.id in wanted}
     intact: set[str] = set()
-    work = {
-        name: partial(_copy_backup, source, target, one, clock, intact, has_failed=not passed.get(name, True))
-        for name, one in missing.items()
-    }
-    corrupt = {posixpath.basename(p.path): p.error for p in there.problems if isinstance(p.error, Corrupt)}
-    histories = [name for name in listed if name in corrupt and names.parse_history(name)]
-    work |= {name: partial(_replace_history, source, target, name) for name in histories}
-    for name in _missing_log(source, target, listed):
-        work.setdefault(name, partial(_copy_log, source, target, name))
-    work |= {name: partial(_copy_lost_log, source, target, name) for name in lost.segments if name in listed}
-    work |= {name: partial(_copy_part, source, target, name, data) for name, data in parts.items() if data}
-    work |= {
-        name: partial(_copy_marker, source, target, name) for name in listed if names.parse_retired(name)
-    }
+    work: _Work = {}
+    for name in map(names.retired_name, sorted(selection.retired)):  # first: they decide what `latest` means
+        work[name] = partial(_copy_marker, source, target, name)
+    for name, backup in missing.items():
+        has_failed = not passed.get(name, True)
+        work[name] = partial(_copy_backup, source, target, backup, clock, intact, has_failed=has_failed)
+    corrupt = _corrupt_histories(there.catalog)
+    work |= _log_work(source, target, selection.log, corrupt, lost.segments)
+    expired = set(listed).difference(selection.log)
+    for name, data in parts.items():
+        if data and name not in expired:
+            work[name] = partial(_copy_part, source, target, name, data)
+    moved, problems = _transfer(source, work, progress)
+    present |= moved.keys() & missing.keys()
+    unreadable = _copy_records(source, target, present)
+    log_files = tuple(name for name in moved if name not in missing)
+    if log_files and not problems:
+        _remove_sealed_parts(target, parts, log_files)
+        note_log(target)
+    problems += unreadable
+    problems += [corrupt[name] for name in sorted(corrupt.keys() - listed)]
+    problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
+    retired_there = there.catalog.retired & here.catalog.histories.keys()
+    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
+        problems.append(_retired_only_there(source, target, timeline))
+    newest = next((backup.id for backup in backups if backup.id in present), "")
+    if moved and not problems:
+        there = Site.of(target, target.backups(with_records=False))
+    data_ns = 0 if problems else newest_data_ns(there)
+    record_copy(source, CopyRun(target.location, clock(), newest, data_ns), len(problems))
+    copied = tuple(name for name in missing if name in moved)
+    return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
+
+
+def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) -> Selection:
+    """Select what to copy, and set the target up for it. A refusal comes before the first write."""
+    target = there.repository
+    _check_owner(here.catalog, here.backups, there.catalog, there.backups, target)
+    check_mode(here, there, is_backups_only=backups_only)
+    selection = select_backups(here, there) if backups_only else None
+    target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
+    if selection is None:
+        return select_all(here, there, listed, track_expired(target))
+    start_backups_only(target.backend, next(iter(here.catalog.histories.values())))
+    return selection
+
+
+def _transfer(
+    source: RepositoryFiles, work: _Work, progress: Progress | None
+) -> tuple[dict[str, int], list[NeumannError]]:
+    """Return the bytes that each transfer moved, and the problems. One corrupt file stops no other."""
     moved: dict[str, int] = {}
     problems: list[NeumannError] = []
     for done, (name, transfer) in enumerate(work.items(), 1):
@@ -134,27 +186,23 @@ def copy(
                 problems.append(Corrupt(f"{name} is incomplete in {source.location}: {error}"))
         if progress is not None:
             progress(done, len(work))
-    present |= moved.keys() & missing.keys()
-    unreadable = _copy_records(source, target, present)
-    log_files = tuple(name for name in moved if name not in missing)
-    if log_files and not problems:
-        _remove_sealed_parts(target, parts, log_files)
-        note_log(target)
-    problems += unreadable
-    problems += [corrupt[name] for name in sorted(corrupt.keys() - listed) if names.parse_history(name)]
-    problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
-    for timeline in sorted((there.retired & here.histories.keys()) - here.retired):
-        problems.append(_retired_only_there(source, target, timeline))
-    newest = next((backup.id for backup in backups if backup.id in present), "")
-    record = {
-        "place": target.location,
-        "time": time_text(clock(), 3),
-        "backup": newest,
-        "wrong": len(problems),
-    }
-    source.write_record(COPY, digest(target.location.encode()).hex()[:16], record)
-    copied = tuple(name for name in missing if name in moved)
-    return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
+    return moved, problems
+
+
+def _is_same(source: RepositoryFiles, target: RepositoryFiles) -> bool:
+    """Two providers can have buckets of the same name, and one bucket can have several endpoints. With a
+    profile, only a file that is written on one side and appears on the other can tell."""
+    if _resolved(source.location) != _resolved(target.location):
+        return False
+    if source.files.profile == target.files.profile:
+        return True
+    name = f"probe-{target.token.hex()}"
+    target.backend.probe(repair=True)
+    target.write_record(LOG, name, {})
+    try:
+        return name in source.record_names(LOG)
+    finally:
+        target.remove_record(LOG, name)
 
 
 def _resolved(location: str) -> str:
@@ -223,6 +271,32 @@ def _read_part(repository: RepositoryFiles, name: str) -> bytes | None:
         return None
 
 
+def _corrupt_histories(catalog: Catalog) -> dict[str, NeumannError]:
+    """The error for each corrupt history file, by name."""
+    return {
+        name: problem.error
+        for problem in catalog.problems
+        if isinstance(problem.error, Corrupt)
+        and names.parse_history(name := posixpath.basename(problem.path))
+    }
+
+
+def _log_work(
+    source: RepositoryFiles,
+    target: RepositoryFiles,
+    wanted: list[str],
+    corrupt: Container[str],
+    lost: Iterable[str],
+) -> _Work:
+    """The transfers of history files and sealed segments. `corrupt` and `lost` name those at the target."""
+    work: _Work = {
+        name: partial(_replace_history, source, target, name) for name in wanted if name in corrupt
+    }
+    for name in _missing_log(source, target, wanted):
+        work.setdefault(name, partial(_copy_log, source, target, name))
+    return work | {name: partial(_copy_lost_log, source, target, name) for name in lost if name in wanted}
+
+
 def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:
     """History files and then segments that the target lacks or has in another size. Also those of which a
     killed copy left a temporary file, which the next push removes."""
@@ -271,8 +345,9 @@ def _copy_lost_log(source: RepositoryFiles, target: RepositoryFiles, name: str) 
 
 def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
     path = f"{names.WAL}/{name}"
-    if target.read(path) is not None or (data := source.read(path)) is None:
+    if target.read(path) is not None:
         return None
+    data = source.read(path) or b"fenced at the source of this copy\n"
     target.write(path, data)
     return len(data)
 

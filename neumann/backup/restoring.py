@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from neumann.archive import backups_only
 from neumann.archive.catalog import restore_points
 from neumann.archive.targets import Target, TargetKind
 from neumann.backup.header_cache import known_files, open_log
@@ -48,7 +49,8 @@ def planned(
             raise plan.path.rejected[0]  # the log has other rows at that backup's index
         if dry_run:
             check_repository_alone(env, plan)
-        if request.target.kind is TargetKind.LATEST and not request.timeline:
+        has_log = not backups_only.is_on(plan.catalog.names)
+        if request.target.kind is TargetKind.LATEST and not request.timeline and has_log:
             if cluster.refusal is not None:
                 raise cluster.refusal
             if cluster.archived is not None and cluster.is_running:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+from neumann.archive import backups_only
 from neumann.archive.contradiction import contradiction
 from neumann.archive.sources import Source
 from neumann.backup import integrity, losses
@@ -246,7 +247,9 @@ def _check_log(
             failures = [one for one in problems if not losses.is_loss(one)]
         else:  # if the log is intact, the backup that `latest` starts from is not
             failures = failures or list(report.problems)
-    if scope.cluster and cluster.archived is not None:
+    if backups_only.is_on(log.catalog.names):
+        report.skipped.append("the log: this is a backups-only copy, where `latest` is the newest backup")
+    elif scope.cluster and cluster.archived is not None:
         if failures:
             report.skipped.append("the comparison with the cluster, because of the problems in the log")
         else:

@@ -6,7 +6,7 @@ import contextlib
 from itertools import islice
 from typing import NamedTuple
 
-from neumann.archive import claim, ownership
+from neumann.archive import backups_only, claim, ownership
 from neumann.backends.base import Backend, Entry, missing
 from neumann.errors import Corrupt, Unavailable, WrongHistory
 from neumann.format import history as history_format
@@ -105,6 +105,7 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
         raise ownership.not_mounted(backend.location, history.timeline)
     backend.probe(repair=True)
     _create_history(backend, history)
+    backups_only.end(backend, names.WAL)
     return True
 
 

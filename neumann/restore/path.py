@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neumann.archive import timelines
+from neumann.archive import backups_only, timelines
 from neumann.archive.catalog import (
     Catalog,
     LogPart,
@@ -662,7 +662,8 @@ def survey(
 def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
     """The error if a cluster archived its log, and only its snapshots are here."""
     archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
-    if not catalog.is_empty or (snapshots and not archived):
+    expects_log = archived and not backups_only.is_on(catalog.names)
+    if not catalog.is_empty or (snapshots and not expects_log):
         return None
     what = describe_lost_log(source.wal_directory or "wal/", archived[-1] if archived else "")
     return NotFound(what, remedy="is it mounted, and was it copied?")

@@ -71,7 +71,8 @@ def _list_lines(body: dict[str, Any]) -> Iterator[str]:
     yield f"verified     {verified[0] if verified else 'never'}"
     yield f"restored     {restored[0] if restored else 'never'}"
     for one in body["copies"]:
-        yield f"copied       {one['time'][:19]}Z to {one['place']}: {one['backup'] or 'no backup'}"
+        outcome = "FAILED" if one["wrong"] else one["backup"] or "no backup"
+        yield f"copied       {one['time'][:19]}Z to {one['place']}: {outcome}"
     yield from _expiry_lines(body["expire"])
 
 
@@ -88,8 +89,18 @@ def _window_text(window: dict[str, Any]) -> str:
 @click.option("--confirm", is_flag=True, help="Apply the plan. Without this, it is only printed.")
 @click.option("--keep-days", type=click.IntRange(1), metavar="N", help="Overrides [backup] keep_full_days.")
 @click.option("--keep-min", type=click.IntRange(1), metavar="N", help="Overrides [backup] keep_min.")
+@click.option(
+    "--keep-weekly-days", type=click.IntRange(1), metavar="N", help="Overrides [backup] keep_weekly_days."
+)
 @repo_option
-def expire(call: Call, confirm: bool, keep_days: int | None, keep_min: int | None, repo: str | None) -> None:
+def expire(
+    call: Call,
+    confirm: bool,
+    keep_days: int | None,
+    keep_min: int | None,
+    keep_weekly_days: int | None,
+    repo: str | None,
+) -> None:
     """Delete the backups and log files that retention no longer keeps.
 
     By default it keeps every point in time of the last 30 days, every backup of 7 days, one a day for 30
@@ -100,6 +111,8 @@ def expire(call: Call, confirm: bool, keep_days: int | None, keep_min: int | Non
     can still keep a backup.
     """
     keep, running = _keep(call, keep_days, keep_min), running_timeline(call)
+    if keep_weekly_days is not None:
+        keep = keep._replace(weekly_days=keep_weekly_days)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
         expiry = run_expire(
             repository, keep, time.time_ns, confirm=confirm, running=running, progress=advance
@@ -191,20 +204,33 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
 @click.argument("target", metavar="R2")
 @repo_option
 @click.option("--target-key-file", metavar="FILE", help="Key of R2; '' for none. Default: the same key.")
-def backup_copy(call: Call, target: str, repo: str | None, target_key_file: str | None) -> None:
+@click.option("--target-profile", metavar="NAME", help="AWS profile of R2, for another account or provider.")
+@click.option("--backups-only", is_flag=True, help="Copy the newest verified backup and pinned ones, no log.")
+def backup_copy(
+    call: Call,
+    target: str,
+    repo: str | None,
+    target_key_file: str | None,
+    target_profile: str | None,
+    backups_only: bool,
+) -> None:
     """Copy the repository to a second location, transferring only what is missing there.
 
     Every byte is verified in transit. Exits 5 if something is corrupt and was not copied. Nothing expires at
-    R2 until you run `expire --repo R2`. To make an encrypted copy of an unencrypted repository, give
-    --target-key-file.
+    R2 until you run `expire --repo R2`, and what has expired there is not transferred again. To make an
+    encrypted copy of an unencrypted repository, give --target-key-file.
+
+    R2 records --backups-only, and `latest` then means its newest backup. A copy in the other mode exits 9.
     """
+    if target_profile == "":
+        raise BadInput("--target-profile is empty", remedy="name a profile, or leave out the option")
     for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
         open_repository(call, repo) as source,
-        open_repository(for_target, local(target)) as other,
+        open_repository(for_target, local(target), profile=target_profile or "") as other,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
-        done = copy(source, other, time.time_ns, advance)
+        done = copy(source, other, time.time_ns, advance, backups_only=backups_only)
     problems = [str(error) for error in done.problems]
     body = {"log": done.log_files, "backups": done.backups, "moved_bytes": done.moved_bytes}
     body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location}

@@ -1,0 +1,154 @@
+"""Decides which backups and log files of the source belong in a copy. `copy.py` transfers them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.archive import backups_only, timelines
+from neumann.archive.catalog import Catalog
+from neumann.backup import inventory, policy
+from neumann.backup.expired import Expired
+from neumann.backup.header_cache import open_log, with_histories
+from neumann.backup.repository import Backup, RepositoryFiles
+from neumann.errors import RefusedByState
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+from neumann.remedy import admin_command
+from neumann.restore.path import latest_history
+
+
+class Site(NamedTuple):
+    """One of the two repositories, as it was when the copy started. `backups` are newest first."""
+
+    repository: RepositoryFiles
+    backups: list[Backup]
+    catalog: Catalog
+
+    @classmethod
+    def of(cls, repository: RepositoryFiles, backups: list[Backup]) -> Site:
+        return cls(repository, backups, with_histories(open_log(repository), backups))
+
+
+class Selection(NamedTuple):
+    """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines."""
+
+    backups: set[str]
+    log: list[str]
+    retired: set[Timeline]
+
+
+def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
+    """RefusedByState if the copy would mix the two modes. `latest` has another meaning in each."""
+    if not is_backups_only:
+        for site in (source, target):
+            if backups_only.is_on(site.catalog.names):
+                raise RefusedByState(
+                    f"{site.repository.location} is a backups-only copy",
+                    remedy="add --backups-only, or name another location",
+                )
+    elif not backups_only.is_on(target.catalog.names) and (
+        target.backups or backups_only.has_archive(target.catalog.names)
+    ):
+        raise RefusedByState(
+            f"{target.repository.location} is neither empty nor a backups-only copy",
+            remedy="leave out --backups-only, or name an empty location",
+        )
+
+
+def select_backups(source: Site, target: Site) -> Selection:
+    """The newest verified backup of `latest` and the pinned ones. Those that the target has are included, so
+    that a corrupt one is replaced."""
+    repository = source.repository
+    latest = latest_history(source.catalog)
+    contents = inventory.take(repository, str(latest.timeline), source.catalog, source.backups).contents
+    if not (verified := policy.own_verified(contents)):
+        raise RefusedByState(
+            f"{repository.location} has no verified backup",
+            remedy=f"take a backup, then run {admin_command('backup-verify', '--repo', repository.location)}",
+        )
+    newest = verified[0]
+    wanted = _pinned(source, newest.time_ns) | _held(target)
+    for backup in source.backups:
+        is_lost = not backup.is_complete and backup.published.index > newest.index  # the copy reports it
+        if is_lost or inventory.name_of(repository, backup) == newest.name:
+            wanted.add(backup.id)
+    # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
+    ended = {timeline for timeline, item in contents.timelines.items() if item.ended}
+    return Selection(wanted, [], ended - {record.timeline for record in latest.records})
+
+
+def select_all(source: Site, target: Site, listed: list[str], expired: Expired) -> Selection:
+    """Everything but what has expired at the target. Pinned backups and what `latest` needs are always
+    included: after a restore to an earlier time, that can be files that the target has deleted."""
+    backups = {backup.id for backup in source.backups}
+    gone_backups = backups.intersection(expired.backups) - _held(target)
+    gone_log = set(filter(expired.has_log_file, set(listed).difference(target.catalog.names)))
+    if gone_backups or gone_log:
+        needed = _needed_by_latest(source, listed)
+        newest_ns = max(map(inventory.state_ns, source.backups), default=0)
+        gone_backups -= needed | _pinned(source, newest_ns)
+        gone_log -= needed
+    log = [name for name in listed if name not in gone_log]
+    return Selection(backups - gone_backups, log, source.catalog.retired)
+
+
+def newest_data_ns(site: Site) -> int:
+    """The time of the newest backup or log entry on the lineage of `latest`; 0 if there is none."""
+    if (history := _newest_history(site.catalog)) is None:
+        return 0
+    times = [inventory.state_ns(backup) for backup in _bases(site, history)]
+    if (segment := site.catalog.last_to_begin(history.timeline)) is not None:
+        times.append(site.catalog.scan(segment, bodies=False).last_time_ns)
+    return max(times, default=0)
+
+
+def _held(target: Site) -> set[str]:
+    return {backup.id for backup in target.backups}
+
+
+def _pinned(source: Site, newest_ns: int) -> set[str]:
+    """As in retention, the time of the newest backup decides whether a pin has ended."""
+    return {name for name, until_ns in inventory.read_pins(source.repository).items() if until_ns > newest_ns}
+
+
+def _needed_by_latest(source: Site, listed: list[str]) -> set[str]:
+    """The id of its base backup, and the names of the log after that and of all history files."""
+    needed = {name for name in listed if names.parse_history(name)}
+    if (history := _newest_history(source.catalog)) is None:
+        return needed
+    base_index = 0
+    if bases := _bases(source, history):
+        needed.add(bases[0].id)
+        base_index = bases[0].published.index
+    ends = _last_indexes(history)
+    for name in listed:
+        if (parsed := names.parse_segment(name) or names.parse_part(name)) is not None:
+            timeline, first_index = parsed
+            if base_index < first_index <= ends.get(timeline, 0):
+                needed.add(name)
+    return needed
+
+
+def _newest_history(catalog: Catalog) -> History | None:
+    """Unlike `latest_history`, this accepts a conflict of timelines, which must not stop a full copy."""
+    for lineage in reversed(timelines.lineages_in(catalog)):
+        if lineage.ended_ns is None and lineage.timeline not in catalog.retired:
+            return lineage.history
+    return None
+
+
+def _bases(site: Site, history: History) -> list[Backup]:
+    """The complete backups on this lineage, newest first."""
+    ends = _last_indexes(history)
+    return [
+        backup
+        for backup in site.backups
+        if backup.manifest is not None
+        and backup.is_complete
+        and backup.published.index <= ends.get(backup.manifest.history.timeline, -1)
+    ]
+
+
+def _last_indexes(history: History) -> dict[Timeline, int]:
+    return {stretch.timeline: stretch.fork_index for stretch in timelines.stretches(history)}
