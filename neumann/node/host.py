@@ -287,8 +287,8 @@ class Host:
         try:
             staged, notes = await restoring.stage(self.env, config, self.paths)
         except NeumannError as error:
-            reason = f"the restore from {config.backup.protect} has failed, and is retried: {error.message}"
-            self._announce(restoring.waiting(reason, error.remedy))
+            reason = f"the restore from {config.backup.protect} has failed, and is retried"
+            self._announce(restoring.failed(reason, error.message, error.remedy))
             self._retry_s = _REPOSITORY_RETRY_S if isinstance(error, Unavailable) else _RESTORE_AGAIN_S
         else:
             self.on_disk = await self._look()
@@ -517,10 +517,12 @@ class Host:
             raise self.not_serving()
         return self.replica
 
-    def serving(self) -> tuple[bool, str, str]:
-        """(serves, reason in one line, remedy)."""
+    def serving(self, *, is_anonymous: bool = False) -> tuple[bool, str, str]:
+        """(serves, reason in one line, remedy). An anonymous caller gets no text from a backend."""
         replica = self.replica
         if replica is None:
+            if is_anonymous and self.decision.public_reason:
+                return False, self.decision.public_reason, "see the node's log, or run neumann-admin status"
             return False, self.decision.reason, self.decision.remedy
         if replica.failure is not None:
             return False, str(replica.failure), "see the node's log"
@@ -553,12 +555,12 @@ class Host:
         report = self.formation.who(self.on_disk, self.replica, serves=serves, is_ending=is_ending)
         problems = status.own_problems(self.replica) if self.replica is not None else []
         if self.replica is None and self.decision.is_about_repository:
-            report["repository"] = [self.decision.reason, self.decision.remedy]
+            report["repository"] = [self.decision.reason, self.decision.remedy, self.decision.public_reason]
         return report | {"problems": [astuple(problem) for problem in problems]}
 
-    def not_serving(self) -> NeumannError:
+    def not_serving(self, *, is_anonymous: bool = False) -> NeumannError:
         """The error for a request that this node can't serve now."""
-        _, reason, remedy = self.serving()
+        _, reason, remedy = self.serving(is_anonymous=is_anonymous)
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
     def use_page(self, page: ChangePage) -> None:

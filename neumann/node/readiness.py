@@ -14,7 +14,7 @@ _REDUNDANT_VOTERS = 3
 
 def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
     """Why this node is not ready, or None. Only an embedded cluster lets an even number of peers vote."""
-    serves, reason, remedy = host.serving()
+    serves, reason, remedy = host.serving(is_anonymous=not is_embedded)
     if not serves or host.replica is None:
         return Unavailable(reason, remedy=remedy)
     raft, own = host.replica.raft, host.config.node

@@ -49,8 +49,8 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
     except (NeumannError, OSError) as error:
         if not (restores or isinstance(error, Unavailable | OSError)):
             raise
-        reason = f"{repo} may have backups, and can't be read: {error}"
-        return waiting(reason, f"restore access to {repo}, or correct protect")
+        reason = f"{repo} may have backups, and can't be read"
+        return failed(reason, str(error), f"restore access to {repo}, or correct protect")
     if not has_backups and bootstrap:
         return decision._replace(action=Action.FORM)
     if not has_backups:
@@ -73,6 +73,11 @@ def _is_unused(env: Env, config: Config) -> bool:
 def waiting(reason: str, remedy: str) -> Decision:
     """WAIT because of the repository."""
     return Decision(Action.WAIT, reason, remedy, is_about_repository=True)
+
+
+def failed(reason: str, cause: str, remedy: str) -> Decision:
+    """WAIT because of an error. Its `cause` may quote a backend, which can name accounts, hosts and keys."""
+    return waiting(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
 
 
 async def stage(env: Env, config: Config, paths: Paths) -> tuple[Paths, list[str]]:

@@ -159,6 +159,8 @@ class Decision(NamedTuple):
     """It would create an empty cluster, but `protect` names a repository that is in use."""
     is_about_repository: bool = False
     """Only the smallest id reads the repository. The others repeat its reason and remedy."""
+    public_reason: str = ""
+    """Set if `reason` quotes a backend. Callers without a credential get this instead."""
 
 
 def decide(
@@ -415,9 +417,17 @@ def _without_data(
         )
     first = reports.get(min(states))
     if first is not None and first.repository:
-        return Decision(Action.WAIT, f"on {first.node_id}: {first.repository[0]}", first.repository[1])
+        return _repeated(first)
     action = Action.RESTORE if restores else Action.FORM
     return _smallest(node_id, frozenset(states), action, "no configured node has data")
+
+
+def _repeated(peer: PeerReport) -> Decision:
+    """WAIT for the reason of the peer that reads the repository."""
+    reason, remedy, *rest = peer.repository
+    public = rest[0] if rest else "waiting for the repository"  # an older release sends no public reason
+    where = f"on {peer.node_id}"
+    return Decision(Action.WAIT, f"{where}: {reason}", remedy, public_reason=public and f"{where}: {public}")
 
 
 def _smallest(node_id: str, everybody: frozenset[str], action: Action, reason: str) -> Decision:

@@ -60,7 +60,7 @@ class AdminRoutes:
     async def get_health(self, request: Request, inputs: Inputs) -> Response:
         """200 if this node serves requests; otherwise 503, with the reason and the remedy. `tls_errors` lists
         recent failed handshakes with other nodes, if there are any."""
-        serves, reason, remedy = self._node.serving()
+        serves, reason, remedy = self._node.host.serving(is_anonymous=True)
         failures = self._reload.access.tls.failures()
         body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
         if serves:

@@ -5,10 +5,20 @@ import json
 import os
 import re
 import sys
+from contextlib import AsyncExitStack
+from dataclasses import replace
 
+import aiohttp
 import pytest
 
+import neumann
+from neumann.config import BackupConfig
+from neumann.errors import Unavailable
+from neumann.server.running import running
+from tests.backends.test_replies import error
+from tests.backends.test_s3_quirks import LOCATION, store  # noqa: F401
 from tests.server.test_access import make_credentials, serving, with_tls
+from tests.support.nodes import config_of, until
 from tests.support.pages import DOCS
 
 
@@ -38,3 +48,28 @@ async def test_the_image_is_healthy_while_its_node_serves(node_config, tmp_path,
         assert not gauges["unprotected_total"]
         assert await check_like_the_image(config, other) == 0
     assert await check_like_the_image(config, mode) == 1
+
+
+@pytest.mark.parametrize("failing", ["listing", "restore"])
+async def test_no_node_repeats_the_text_of_a_backend(store, tmp_path, free_ports, failing):  # noqa: F811
+    private = "OnlyForOperators"
+    store.reset(lambda _, request: (request.key or failing == "listing") and error(400, private))
+    store.objects["wal/00000001-51d0c3a29f5b7e11.history"] = b"unread"
+    peers = {name: f"127.0.0.1:{free_ports(1)[0]}" for name in ("n1", "n2")}
+    backup = BackupConfig(repo=LOCATION, protect=LOCATION, restore_if_missing=True)
+    async with AsyncExitStack() as stack, aiohttp.ClientSession() as http:
+        nodes = []
+        for name in peers:
+            config = config_of(tmp_path, name, peers)
+            own = replace(config.node, admin_listen=f"127.0.0.1:{free_ports(1)[0]}")
+            server = await stack.enter_async_context(running(replace(config, node=own, backup=backup)))
+            nodes.append(server.node)
+        await until(lambda: all(private in node.serving()[1] for node in nodes), "both know the cause")
+        for own in (node.config.node for node in nodes):
+            for path in ("/health", "/health/ready"):
+                async with http.get(f"http://{own.admin_listen}{path}") as response:
+                    assert response.status == 503
+                    assert private not in await response.text()
+            with pytest.raises(Unavailable) as raised:
+                await neumann.connect(own.listen, timeout_s=0.3).__aenter__()
+            assert private not in str(raised.value)
