@@ -700,10 +700,13 @@ def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: His
     return None if reach.complete else _refusal(catalog, snapshots, stretches, LATEST, reach)
 
 
-def snapshots_in(disk: Files, directory: str) -> tuple[list[Snapshot], list[str]]:
-    """(usable snapshots, a note for each other one) of a directory. "" has none."""
+def snapshots_in(
+    disk: Files, directory: str, only: Sequence[str] | None = None
+) -> tuple[list[Snapshot], list[str]]:
+    """(usable snapshots, a note for each other one) of a directory, or of `only` some names in it. "" has
+    none."""
     snapshots, notes = [], []
-    for published in list_published(disk, directory) if directory else ():
+    for published in list_published(disk, directory, only) if directory else ():
         if published.complete and published.manifest is not None:
             snapshots.append(Snapshot(published.manifest, published.path, "snapshot"))
         else:

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from neumann.archive import claim, sources, timelines
 from neumann.archive.catalog import Catalog, KnownSegment, describe_lost_log
@@ -24,6 +24,7 @@ from neumann.errors import (
     ArchiveGap,
     BadInput,
     BeyondArchive,
+    ColdObject,
     Corrupt,
     DiskFull,
     NeumannError,
@@ -37,6 +38,7 @@ from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
 from neumann.restore import swap
 from neumann.restore.adopt import seen_on_disk
+from neumann.restore.bases import has_nearer_base, unlikely_backups
 from neumann.restore.clock_errors import refuse_unreliable_time
 from neumann.restore.path import RecoveryPath, Snapshot, empty_snapshots, find_path, snapshots_in
 from neumann.restore.replay import check_tables, copied_bytes, table_directories
@@ -200,19 +202,7 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     catalog = Catalog(files, source.wal_directory, tail, prefetcher, request.known, for_replay=True)
     if first_start is not None:
         catalog.add_history(first_start)
-    notes: list[str] = []
-    snapshots, unused = snapshots_in(files, source.snapshot_directory)
-    notes += unused
-    has_snapshots = bool(snapshots)
-    clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
-    if not request.repository_alone:
-        snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
-    for snapshot in snapshots:
-        catalog.add_history(snapshot.manifest.history)
-    snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
-    if request.timeline:
-        snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
-    path = _find_intact_path(files, catalog, snapshots, request, notes, unused)
+    path, notes, has_snapshots = _choose_path(env, request, catalog, source.snapshot_directory)
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
     if not request.as_new_cluster:
@@ -237,6 +227,48 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     free = disk.free_bytes(_existing_parent(env, request.root))
     old = sum(swap.tree_bytes(disk, part) for part in (paths.raft, paths.store))
     return Plan(request, catalog, path, tuple(notes), old, needed + request.segment_bytes, free, prefetcher)
+
+
+class _Choice(NamedTuple):
+    """A path, notes on the snapshots that it leaves out, and whether the source has a usable one."""
+
+    path: RecoveryPath
+    notes: list[str]
+    has_snapshots: bool
+
+
+def _choose_path(env: Env, request: Request, catalog: Catalog, directory: str) -> _Choice:
+    """Try the few backups that the target probably needs, and then all of them."""
+    listed = env.backends.list(directory) if directory else []
+    if skipped := unlikely_backups(catalog, listed, request.target):
+        known = set(catalog.histories)
+        # The second attempt repeats a refusal, and knows everything that can be restored instead.
+        with contextlib.suppress(ArchiveGap, BadInput, BeyondArchive, ColdObject, Corrupt, WrongHistory):
+            likely = [name for name in listed if name not in skipped]
+            choice = _path_from(env, request, catalog, directory, likely)
+            is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
+            if is_as_guessed and not has_nearer_base(skipped, choice.path):
+                return choice
+    return _path_from(env, request, catalog, directory, listed)
+
+
+def _path_from(env: Env, request: Request, catalog: Catalog, directory: str, listed: list[str]) -> _Choice:
+    """The path from one of the listed backups, or from a snapshot in the data directory."""
+    files = env.backends
+    notes: list[str] = []
+    snapshots, unused = snapshots_in(files, directory, listed)
+    notes += unused
+    has_snapshots = bool(snapshots)
+    clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
+    if not request.repository_alone:
+        snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
+    for snapshot in snapshots:
+        catalog.add_history(snapshot.manifest.history)
+    snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
+    if request.timeline:
+        snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
+    path = _find_intact_path(files, catalog, snapshots, request, notes, unused)
+    return _Choice(path, notes, has_snapshots)
 
 
 def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:

@@ -20,7 +20,7 @@ import contextlib
 import errno
 import itertools
 import posixpath
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from neumann.backends.prefetch import read_each
@@ -82,13 +82,14 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
     return final
 
 
-def list_published(disk: Files, directory: str) -> list[Published]:
-    """Every snapshot in that directory, newest first. If one is there twice, it is listed once."""
+def list_published(disk: Files, directory: str, only: Sequence[str] | None = None) -> list[Published]:
+    """Every snapshot in that directory, newest first. If one is there twice, it is listed once. `only` limits
+    that to some names of the directory's listing."""
     by_id: dict[str, Published] = {}
     pool = _pool(directory)
     pooled = frozenset(disk.list(pool))
     for published in read_each(
-        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _candidates(disk, directory)
+        disk, directory, lambda path: _look_at(disk, path, pool, pooled), _candidates(disk, directory, only)
     ):
         known = by_id.get(published.id)
         if known is None or (published.complete and not known.complete):
@@ -250,9 +251,9 @@ def _link_target(disk: Files, path: str) -> str | None:
         return None
 
 
-def _candidates(disk: Files, directory: str) -> Iterator[str]:
+def _candidates(disk: Files, directory: str, only: Sequence[str] | None = None) -> Iterator[str]:
     """Directories that may hold a snapshot: those in this one, without links, and then this one."""
-    listed = disk.list(directory)
+    listed = disk.list(directory) if only is None else only
     for name in listed:
         path = f"{directory}/{name}"
         if name.endswith(names.TEMPORARY) or _link_target(disk, path) is not None:
