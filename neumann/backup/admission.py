@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Protocol
 
-from neumann.archive import ownership
+from neumann.archive import claim, ownership
 from neumann.archive.catalog import Catalog
 from neumann.archive.contradiction import contradiction
 from neumann.backends.base import Backend
@@ -44,7 +44,8 @@ def admit(
     `init` writes the history file instead of requiring it, so that archiving can resume.
     """
     catalog, history = open_log(repository), manifest.history
-    ownership.require_own(repository.location, catalog.cluster_ids(), history.cluster_id, is_archiving=False)
+    owners = catalog.cluster_ids() or claim.owners(repository.backend)
+    ownership.require_own(repository.location, owners, history.cluster_id, is_archiving=False)
     _check_prefix(catalog, manifest, writer)
     backend, path = repository.backend, f"{names.WAL}/{names.history_name(history.timeline)}"
     if init:

@@ -185,6 +185,10 @@ class RepositoryFiles:
         Raises NotFound if there is none, and Corrupt if an unreadable record may have that name."""
         if not wanted:  # the name of every unnamed backup, and the value of an unset shell variable
             raise BadInput("the id or name of the backup is empty", remedy="neumann-admin backup-list")
+        if listed is None and names.parse_snapshot(wanted):
+            for published in list_published(self.files, self.snapshots, only=[wanted]):
+                if published.complete and published.id == wanted:
+                    return _joined(published, self.read_cache(BACKUP, wanted))
         backups = self.backups() if listed is None else listed
         for backup in backups:
             if wanted in (backup.id, backup.name) or (wanted == "latest" and self._may_be_latest(backup)):

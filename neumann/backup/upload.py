@@ -9,7 +9,7 @@ race with `expire`.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable
+from bisect import bisect_right
 from typing import NamedTuple
 
 from neumann.archive.ownership import require_own
@@ -22,9 +22,11 @@ from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef, layout_digest
 from neumann.format.times import time_text
 from neumann.progress import Progress
+from neumann.snapshot.publish import list_published
 from neumann.store.table_reader import Table
 
 _DAY_NS = 86_400 * 1_000_000_000
+_NEIGHBORS = 8
 
 
 class Copied(NamedTuple):
@@ -72,15 +74,23 @@ def create(
 
 
 def check_owner(repository: RepositoryFiles, manifest: Manifest) -> None:
-    """WrongHistory if there are backups of another cluster, or another backup under this id."""
+    """WrongHistory if there are backups of another cluster, or another backup under this id. Every backup has
+    passed this check, so the oldest and the newest one stand for those between them."""
     own = manifest.history.cluster_id
-    for backup in repository.backups(with_records=False):
+    listed = repository.files.list(repository.snapshots)
+    points = {name: point for name in listed if (point := names.parse_snapshot(name))}
+    between = set(sorted(points, key=points.__getitem__)[1:-1]) - {manifest.snapshot_id}
+    sample = [name for name in listed if name not in between]
+    backups = list_published(repository.files, repository.snapshots, sample)
+    if between and not any(backup.manifest for backup in backups):
+        backups = list_published(repository.files, repository.snapshots)
+    for backup in backups:
         other = backup.manifest
         if other is None:
             continue
         require_own(repository.location, [other.history.cluster_id], own, is_archiving=False)
         if backup.id == manifest.snapshot_id and layout_digest(other) != layout_digest(manifest):
-            raise WrongHistory(f"{backup.published.path} holds a different backup", remedy="take a new one")
+            raise WrongHistory(f"{backup.path} holds a different backup", remedy="take a new one")
 
 
 def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
@@ -127,7 +137,7 @@ class _Work:
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
         may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
-        there = _find(repository, self._manifest.tables, marked.paths, self._intact) if may_reuse else {}
+        there = _find(repository, self._manifest, marked.paths, self._intact) if may_reuse else {}
         missing = [ref for ref in self._manifest.tables if ref not in there]
         self._expected = sum(self._size(ref) for ref in missing)
         self.size = self._expected + sum(
@@ -190,13 +200,13 @@ class _Work:
 
 
 def _find(
-    repository: RepositoryFiles, refs: Iterable[TableRef], marked: frozenset[str], intact: set[str] | None
+    repository: RepositoryFiles, manifest: Manifest, marked: frozenset[str], intact: set[str] | None
 ) -> dict[TableRef, str]:
     """The paths of the table files that can be reused. Each is opened, and one that is truncated, foreign,
     unreadable or in cold storage is uploaded again."""
-    wanted = {names.table_name(ref.digest): ref for ref in refs}
+    wanted = {names.table_name(ref.digest): ref for ref in manifest.tables}
     paths: dict[TableRef, str] = {}
-    for directory in _directories(repository):
+    for directory in _directories(repository, manifest):
         for name in repository.files.list(f"{repository.location}/{directory}"):
             ref, path = wanted.get(name), f"{directory}/{name}"
             if ref is None or ref in paths or path in marked:
@@ -211,12 +221,17 @@ def _find(
     return paths
 
 
-def _directories(repository: RepositoryFiles) -> list[str]:
-    """Where table files may be: `tables/` without hard links, else every backup, newest first."""
+def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
+    """Where table files may be: `tables/` without hard links, else backups, newest first. A table file is in
+    consecutive backups of a lineage, so only those near this one and near its timeline's fork count."""
     if not repository.backend.capabilities.hard_links:
         return [names.TABLES]
-    backups = filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots)))
-    return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(backups, reverse=True)]
+    backups = sorted(filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots))))
+    near: set[tuple[int, int]] = set()
+    for index in (manifest.point.index, manifest.history.records[-1].fork_index):
+        position = bisect_right(backups, index, key=lambda point: point[0])
+        near.update(backups[max(0, position - _NEIGHBORS) : position + _NEIGHBORS])
+    return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(near, reverse=True)]
 
 
 def _is_table(files: Files, path: str, ref: TableRef, *, check: bool) -> bool:
