@@ -1,11 +1,11 @@
 """An S3 server that serves a directory, delays each request, and counts. Moto is too slow for thousands of
-objects. It has no multipart uploads, so it serves everything except taking a backup."""
+objects. It has no multipart uploads, so a backup must have small table files."""
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
+import re
 import threading
 import time
 from collections import Counter
@@ -21,7 +21,8 @@ _PAGE = 1000
 
 
 class Bucket(ThreadingHTTPServer):
-    """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once."""
+    """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once.
+    `pages` counts those `requests` that are listings."""
 
     daemon_threads, request_queue_size = True, 64
 
@@ -33,12 +34,12 @@ class Bucket(ThreadingHTTPServer):
         self.cold_class = "GLACIER"
         self.lock = threading.Lock()
         self.downloads: Counter[str] = Counter()
-        self.requests = self.open = self.peak = 0
+        self.requests = self.pages = self.open = self.peak = 0
         self._listed: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
         self.downloads.clear()
-        self.requests = self.peak = 0
+        self.requests = self.pages = self.peak = 0
 
     def listing(self, query: dict[str, str]) -> bytes:
         """ListObjectsV2 of one directory."""
@@ -70,11 +71,13 @@ class Bucket(ThreadingHTTPServer):
     def _describe(self, key: str) -> str:
         if key.endswith("/"):
             return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
-        size, tier = (
-            os.path.getsize(f"{self.root}/{key}"),
-            self.cold_class if key in self.cold else "STANDARD",
+        stat = os.stat(f"{self.root}/{key}")
+        tier = self.cold_class if key in self.cold else "STANDARD"
+        modified = time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(stat.st_mtime))
+        return (
+            f"<Contents><Key>{key}</Key><LastModified>{modified}</LastModified><ETag>{_tag(stat)}</ETag>"
+            f"<Size>{stat.st_size}</Size><StorageClass>{tier}</StorageClass></Contents>"
         )
-        return f"<Contents><Key>{key}</Key><Size>{size}</Size><StorageClass>{tier}</StorageClass></Contents>"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -94,18 +97,27 @@ class _Handler(BaseHTTPRequestHandler):
         with bucket.lock:
             bucket.open -= 1
             key = unquote(url.path).removeprefix(f"/{BUCKET}").lstrip("/")
-            status, headers, data = self._respond(key, dict(parse_qsl(url.query)), body)
+            status, headers, data = self._respond(
+                key, dict(parse_qsl(url.query, keep_blank_values=True)), body
+            )
         self.send_response(status)
         for name, value in {**headers, "Content-Length": str(len(data))}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(data if self.command != "HEAD" else b"")
 
-    do_GET = do_HEAD = do_PUT = do_DELETE = _handle
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _handle
 
     def _respond(self, key: str, query: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
         bucket, path = self.server, self.server.root / key
+        if "uploads" in query:
+            return 200, {}, b"<ListMultipartUploadsResult/>"
+        if "delete" in query:
+            for name in re.findall("<Key>(.*?)</Key>", body.decode()):
+                (bucket.root / name).unlink(missing_ok=True)
+            return 200, {}, b"<DeleteResult/>"
         if not key:
+            bucket.pages += 1
             return 200, {}, bucket.listing(query)
         if self.command == "DELETE":
             path.unlink(missing_ok=True)
@@ -113,13 +125,17 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command == "PUT":
             if "If-None-Match" in self.headers and path.exists():
                 return _error(412, "PreconditionFailed")
+            if "If-Match" in self.headers and not path.exists():
+                return _error(404, "NoSuchKey")
+            if "If-Match" in self.headers and self.headers["If-Match"] != _tag(path.stat()):
+                return _error(412, "PreconditionFailed")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(body)
-            return 200, {}, b""
+            return 200, {"ETag": _tag(path.stat())}, b""
         if not path.is_file():
             return _error(404, "NoSuchKey")
         data = path.read_bytes()
-        headers = {"ETag": f'"{hashlib.md5(data).hexdigest()}"'}
+        headers = {"ETag": _tag(path.stat())}
         if self.command == "HEAD":
             cold = {"x-amz-storage-class": bucket.cold_class}
             if bucket.cold_class == "INTELLIGENT_TIERING":
@@ -132,6 +148,10 @@ class _Handler(BaseHTTPRequestHandler):
             return 200, headers, data
         first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
         return 206, headers, data[first : last + 1]
+
+
+def _tag(stat: os.stat_result) -> str:
+    return f'"{stat.st_mtime_ns:016x}{stat.st_size:016x}"'
 
 
 def _error(status: int, code: str) -> tuple[int, dict[str, str], bytes]:

@@ -1,0 +1,116 @@
+"""Writes the repository of a job without a volume that has run many times, and runs that job once more."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from neumann.backends.router import Backends
+from neumann.backup.check_records import READ, Check, write_check
+from neumann.backup.repository import BACKUP, RepositoryFiles
+from neumann.env.disk import RealDisk
+from neumann.format import command, frame, history, manifest, names, segment, special
+from neumann.format.history import LATEST_IF_MISSING, HistoryRecord
+from neumann.format.ids import Timeline
+from neumann.format.manifest import Archiving, Manifest
+from neumann.restore.adopt import empty_base
+from tests.support.tables import write_table
+
+TABLE = "t"
+KEY = "runs"
+_MINUTE_NS = 60 * 10**9
+_BLOCK_BYTES = 32 * 1024
+_INDEX_JUMP = 10**9
+_JOB = f"""
+import sys, neumann.sync
+with neumann.sync.open(sys.argv[1], protect=sys.argv[2], restore_if_missing=True) as db:
+    runs = db.get({TABLE!r}, {KEY!r}) + 1
+    db.put({TABLE!r}, {KEY!r}, runs)
+print(runs)
+"""
+
+
+def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
+    """Restore into an empty directory, count this run in the store, and close. Returns the count."""
+    words = [sys.executable, "-c", _JOB, str(directory), location]
+    ended = subprocess.run(words, env={**os.environ, **environ}, stdout=subprocess.PIPE, check=True)
+    return int(ended.stdout)
+
+
+def write_starts(root: Path, runs: int) -> list[Manifest]:
+    """Write what each run leaves: a history file, two segments, a part, and a verified backup. The runs are
+    a minute apart, so retention keeps everything. Returns the state at the end of each run."""
+    for name in (names.WAL, names.TABLES):
+        (root / name).mkdir(parents=True)
+    repository = RepositoryFiles(Backends(RealDisk()), str(root), b"starts")
+    start_ns = time.time_ns() - (runs + 1) * _MINUTE_NS
+    state = empty_base("embedded", "h1:7878", b"s" * 16, start_ns, b"c" * 16, 7, _BLOCK_BYTES)
+    state = state._replace(time_ns=start_ns)
+    seal = special.encode(special.Marker(seal=True))
+    ends = []
+    for run in range(1, runs + 1):
+        history_file = root / names.WAL / names.history_name(state.history.timeline)
+        history_file.write_bytes(history.encode(state.history))
+        state = write_log(root, state, [put(run), seal])
+        state = write_log(root, state, [seal])
+        _write_backup(repository, state, run)
+        state = write_log(root, state, [special.encode(special.Archived(state.point.index))], names.PART)
+        ends.append(state)
+        state = _restored(state)
+    return ends
+
+
+def put(count: int) -> tuple[frame.Kind, bytes]:
+    """The entry with which a run stores its count."""
+    return frame.Kind.DATA, command.encode_put(TABLE, KEY, command.pack_value(count))
+
+
+def write_log(
+    root: Path, state: Manifest, entries: list[tuple[frame.Kind, bytes]], suffix: str = ""
+) -> Manifest:
+    """Continue the log after `state` in a new file, and return the state at its end."""
+    timeline = state.history.timeline
+    last = state.point
+    head = segment.SegmentHeader(state.history.cluster_id, timeline, last.index + 1, last.term, last.chain)
+    data = segment.encode_header(head)
+    for time_ns, (kind, body) in enumerate(entries, state.time_ns + 1):
+        added = frame.encode(kind, last.index + 1, state.history.base.term + 1, time_ns, last.chain, [body])
+        data += added.data
+        last = added.header.end
+    (root / names.WAL / (names.segment_name(timeline, head.first_index) + suffix)).write_bytes(data)
+    return state._replace(point=last, time_ns=state.time_ns + len(entries))
+
+
+def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> None:
+    version = command.pack_value(run), state.history.base.index + 1, state.time_ns
+    rows = [(command.row_key(TABLE, KEY), version)]
+    table = write_table(RealDisk(), f"{repository.location}/{names.TABLES}", rows, _BLOCK_BYTES)
+    assert table is not None
+    state = state._replace(tables=(table,), archiving=Archiving(True, state.point.index))
+    backup = state.snapshot_id
+    timeline = str(state.history.timeline)
+    repository.write(f"{names.SNAPSHOTS}/{backup}/{names.MANIFEST}", manifest.encode(state))
+    repository.write_record(BACKUP, backup, {"name": "", "created_ns": state.time_ns})
+    write_check(
+        repository, Check(backup, READ, state.time_ns, "", timeline, state.point.index, state.time_ns)
+    )
+
+
+def _restored(state: Manifest) -> Manifest:
+    parent = state.history.timeline
+    record = HistoryRecord(
+        Timeline(parent.counter + 1, parent.random),
+        parent,
+        fork_index=state.point.index,
+        fork_time_ns=state.time_ns,
+        base_index=state.point.index + _INDEX_JUMP,
+        base_term=state.point.term + 1,
+        time_ns=state.time_ns + _MINUTE_NS,
+        reason=LATEST_IF_MISSING,
+    )
+    child = state.history.child(record)
+    return state._replace(history=child, point=child.base, time_ns=record.time_ns)
