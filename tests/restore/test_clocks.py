@@ -10,6 +10,7 @@ from neumann.archive.sources import Source
 from neumann.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
+from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.special import Marker, Noop
 from neumann.restore.path import survey
 from neumann.restore.plan import Plan, plan_restore
@@ -77,10 +78,34 @@ def test_what_is_shown_as_recoverable_is_the_end_and_nothing_less(cluster: Clust
         plan(cluster, end.time_ns + 1)
 
 
+def set_members(cluster: Cluster, count: int) -> Frame:
+    members = (Member(f"n{n}", bytes([n]) * 16, f"h{n}:7878", VOTER) for n in range(1, count + 1))
+    return cluster.write_special(Configuration(tuple(members)))
+
+
+def test_the_clock_matters_only_if_the_restored_membership_has_peers(tmp_path: Path) -> None:
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    alone = cluster.put("a", 1)
+    grown = set_members(cluster, 3)
+    shrunk = set_members(cluster, 1)
+    cluster.write_special(Marker(seal=True, clock_ns=shrunk.time_ns + SECOND, clocks=1))
+    cluster.copy_archive()
+
+    def restored_index(frame: Frame) -> int:
+        wanted = request(parse_target(until_index=frame.last), cluster, f"{cluster.archive}-to")
+        return plan_restore(make_env(DISK, alone.time_ns - HOUR), wanted).path.cut.index
+
+    assert restored_index(alone) == alone.last
+    assert restored_index(shrunk) == shrunk.last
+    with pytest.raises(RefusedByState):
+        restored_index(grown)
+
+
 def test_a_machine_whose_clock_is_behind_the_archive_restores_nothing(tmp_path: Path) -> None:
     """The new timeline would seem older than writes that it leaves out, and the old nodes would not give way
     to it."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    set_members(cluster, 3)
     end = cluster.put("a", 1)
     clock_ns = end.time_ns + SECOND
     cluster.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
@@ -96,6 +121,7 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     """Bug: a second restore, from the first timeline again, looked only at the end of that one. The timeline
     of the first restore had newer writes."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    set_members(cluster, 3)
     index = cluster.put("a", 1).last
     cluster.seal()
     run_restore(request(parse_target(until_index=index), cluster))
