@@ -124,7 +124,7 @@ class Duties:
             reported_index=reported[0],
             reported_digest=reported[1],
             publish=publish,
-            compaction=self._snapshots.checkpointer.finished_compaction if snapshot and not paused else 0,
+            compaction=self._snapshots.checkpointer.installable_compaction if snapshot and not paused else 0,
             feature_level=self._feature_level(),
         )
         if self._state.feature_level >= _TRUE_TIME_LEVEL:

@@ -39,6 +39,7 @@ from neumann.progress import Progress
 from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.adopt import Adopted, Fork, SoleVoter, begin_timeline, has_member_state, read_identity
+from neumann.restore.merging import finish_compaction
 from neumann.restore.plan import Plan, Request, make_plan, reused_directories
 from neumann.restore.replay import Replay, copy_tables
 from neumann.store.manifests import load_newest
@@ -296,7 +297,11 @@ def _restore_into(
 ) -> tuple[Adopted, int, int]:
     """Replace the old state. Returns also how many entries were replayed, and how many bytes copied."""
     request = plan.request
-    reached, entries, copied = replay_into(env, plan, swap.staging(paths).store, progress)
+    store = swap.staging(paths).store
+    reached, entries, copied = replay_into(env, plan, store, progress)
+    if request.is_automatic:
+        backup = plan.path.snapshot.manifest
+        reached = finish_compaction(env.disk, store, backup, reached, request.segment_bytes)
     fork = Fork(
         _reason(request),
         seen,

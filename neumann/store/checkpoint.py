@@ -32,7 +32,7 @@ from neumann.format.manifest import Compaction, Manifest, TableRef, layout_diges
 from neumann.format.special import Marker
 from neumann.machine.state import MachineState
 from neumann.store import jobs as store_jobs
-from neumann.store.compaction import drops_tombstones, installs, next_manifest
+from neumann.store.compaction import drops_tombstones, inputs_of, installs, next_manifest
 from neumann.store.manifests import kept_manifests, remove_old, unlink_naming, write_manifest
 from neumann.store.memtable import FrozenMemtable
 from neumann.store.store import LsmTree
@@ -41,6 +41,8 @@ from neumann.store.table_reader import Table
 ATTEMPTS_MAX = 3
 RETRY_S = 0.5
 DISK_FULL_RETRY_S = 2.0
+AWAITED_MERGE_BYTES_MAX = 64 * 1024 * 1024
+"""A leader's snapshot waits for no larger merge, because that would eventually stall writes."""
 
 Piece = tuple[str, int, int]
 """A part of a segment: (path, offset, length)."""
@@ -95,6 +97,7 @@ class Checkpointer:
         self._waiting: deque[_Work] = deque()
         self._pipeline: asyncio.Task[None] | None = None
         self._merge: _Merge | None = None
+        self._inherited = store.manifest.compaction
         self._cleared = asyncio.Event()
         self._more_waits = asyncio.Event()
         self._has_ended = False
@@ -106,11 +109,20 @@ class Checkpointer:
 
     @property
     def finished_compaction(self) -> int:
-        """The marker that chose the compaction in progress, once this node's merge is done; else 0. The
-        leader's next marker may name it."""
+        """The marker that chose the compaction in progress, once this node's merge is done; else 0."""
         compaction, merge = self._store.manifest.compaction, self._merge
         is_done = merge is not None and merge.compaction == compaction and merge.task.done()
         return compaction.chosen_index if compaction and is_done and not self._has_ended else 0
+
+    @property
+    def installable_compaction(self) -> int:
+        """The compaction that the leader's next marker names, or 0. A small one that an earlier run has left
+        need not be finished: a short run takes its only snapshot too early, and would never install any."""
+        manifest = self._store.manifest
+        if self._inherited is None or self._inherited != manifest.compaction or self._has_ended:
+            return self.finished_compaction
+        is_small = sum(table.raw_bytes for table in inputs_of(manifest)) <= AWAITED_MERGE_BYTES_MAX
+        return self._inherited.chosen_index if is_small else self.finished_compaction
 
     async def start(self) -> None:
         """Remove what a crash left, and continue the compaction that is in progress."""

@@ -9,6 +9,9 @@ So each row is rewritten about once a tier, and a read passes fewer than FAN tab
 
 Only a merge that includes the oldest table drops tombstones, and deleting rows fills no tier. So, from
 feature level 3, all tables are also merged once a fifth of their rows are tombstones.
+
+A short run may end before a marker installs its compaction. The next run then finishes it: at its first
+snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`).
 """
 
 from __future__ import annotations
@@ -68,6 +71,12 @@ def _tier(table: TableRef) -> int:
     while table.raw_bytes > bytes_max:
         tier, bytes_max = tier + 1, bytes_max * FAN
     return tier
+
+
+def inputs_of(manifest: Manifest) -> list[TableRef]:
+    """The tables of the compaction in progress, newest first."""
+    digests = manifest.compaction.inputs if manifest.compaction is not None else ()
+    return [table for table in manifest.tables if table.digest in digests]
 
 
 def drops_tombstones(manifest: Manifest) -> bool:
