@@ -6,6 +6,7 @@ I/O errors propagate, so a failed listing never looks like a repository without 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
@@ -15,12 +16,13 @@ from neumann.archive.contradiction import contradiction
 from neumann.archive.targets import parse_time
 from neumann.backup.check_records import Check, read_checks, verified
 from neumann.backup.header_cache import open_log, with_histories
-from neumann.backup.losses import read_losses
+from neumann.backup.losses import Losses, read_losses
 from neumann.backup.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
-from neumann.errors import NotFound, WrongHistory
+from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
-from neumann.format.ids import Timeline
+from neumann.format.history import HistoryRecord
+from neumann.format.ids import LogPoint, Timeline
 
 FOREVER_NS = 1 << 64
 
@@ -55,6 +57,7 @@ def take(
             remedy="give each cluster its own repository",
         )
     checks = read_checks(repository)
+    losses = read_losses(repository)
     by_timeline = _timeline_items(catalog, backups)
     if not by_timeline:
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
@@ -74,8 +77,8 @@ def take(
         Contents(
             by_timeline,
             own,
-            _backup_items(repository, backups, checks, own, foreign),
-            _segment_items(catalog.names),
+            _backup_items(repository, backups, checks, losses, own, foreign),
+            _segment_items(catalog, losses),
             next((str(error) for error in corrupt), retired),
         ),
         foreign,
@@ -111,12 +114,13 @@ def state_ns(backup: Backup) -> int:
 
 def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:
     """All timelines, the highest one last."""
+    times = defaultdict(list)
+    for backup in backups:
+        if backup.manifest is not None:
+            times[backup.manifest.history.timeline].append(state_ns(backup))
     items = {}
     for lineage in timelines.lineages_in(catalog):
         newest, timeline = lineage.history.records[-1], lineage.timeline
-        times = [
-            state_ns(b) for b in backups if b.manifest is not None and b.manifest.history == lineage.history
-        ]
         items[timeline] = TimelineItem(
             timeline,
             newest.parent,
@@ -124,9 +128,30 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
             newest.base_index,
             lineage.made_ns,
             lineage.ended_ns is not None or timeline in catalog.retired,
-            max([_last_ns(catalog, timeline), *times]),
+            max([_last_ns(catalog, timeline), *times[timeline]]),
+            not _has_fork(catalog, newest),
         )
     return items
+
+
+def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
+    """Whether the archive has the entry that this timeline forked from. A node's own log, which
+    `--include-tail` and `init-cluster` use, may have had another entry at that index, with another time."""
+    if record.parent is None or record.fork_index == catalog.histories[record.parent].records[-1].base_index:
+        return True
+    if (segment := catalog.last_to_begin(record.parent, record.fork_index)) is None:
+        return False
+    scan = catalog.scan(segment, bodies=False)
+    if scan.last.index <= record.fork_index:
+        return (scan.last.index, scan.last_time_ns) == (record.fork_index, record.fork_time_ns)
+    try:
+        frames = catalog.headers(segment)
+    except ColdObject:  # in doubt, retention keeps one more backup
+        return False
+    return any(
+        frame.first_index <= record.fork_index <= frame.last_index and frame.time_ns == record.fork_time_ns
+        for frame in frames
+    )
 
 
 def _last_ns(catalog: Catalog, timeline: Timeline) -> int:
@@ -141,11 +166,12 @@ def _backup_items(
     repository: RepositoryFiles,
     backups: Sequence[Backup],
     checks: list[Check],
+    losses: Losses,
     own: Timeline,
     foreign: Container[str],
 ) -> list[BackupItem]:
     pins = read_pins(repository)
-    good = verified(checks) | dict.fromkeys(read_losses(repository).backups, False)
+    good = verified(checks) | dict.fromkeys(losses.backups, False)
     items = []
     for backup in backups:
         manifest, time_ns = backup.manifest, state_ns(backup)
@@ -185,9 +211,11 @@ def pin_ends(records: Records) -> dict[str, int]:
     return pins | dict.fromkeys(corrupt, FOREVER_NS)
 
 
-def _segment_items(listed: Sequence[str]) -> list[SegmentItem]:
+def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
     """The log files according to their names, including corrupt ones. A file has at most the entries up to
     the next sealed segment."""
+    listed = catalog.names
+    intact = _intact_indexes(catalog, set(losses.segments))
     wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
     items = []
     for name in listed:
@@ -196,5 +224,24 @@ def _segment_items(listed: Sequence[str]) -> list[SegmentItem]:
             timeline, first_index = parsed
             after = bisect_right(wholes, parsed)
             ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
-            items.append(SegmentItem(f"{names.WAL}/{name}", timeline, first_index, min(ends, default=NO_END)))
+            last_index = min(ends, default=NO_END)
+            items.append(
+                SegmentItem(f"{names.WAL}/{name}", timeline, first_index, last_index, intact.get(name, 0))
+            )
     return items
+
+
+def _intact_indexes(catalog: Catalog, lost: Container[str]) -> dict[str, int]:
+    """The last intact entry of each log file that a restore can use, by name. A check has found the `lost`
+    segments corrupt, although their headers may be intact."""
+    intact = {}
+    for timeline in catalog.timelines:
+        end: LogPoint | None = None
+        for segment in catalog.walk(timeline):
+            scan = catalog.scan(segment, bodies=False)
+            diverges = end is not None and end.index == segment.previous.index and end != segment.previous
+            is_lost = names.segment_name(timeline, segment.first_index) in lost
+            if not (diverges or is_lost or catalog.is_corrupt(segment, scan)):
+                intact[segment.path.rpartition("/")[2]] = scan.last.index
+            end = scan.last
+    return intact

@@ -3,12 +3,13 @@
 With the defaults of [backup]:
 
 - Every point in time of the last 30 days can be restored (`full_days`), including what a restore has undone.
-- On each timeline, every backup is kept for 7 days (`snapshot_days`), one a day for 30 days, and one a week
-  for a year (`weekly_days`).
+- Every backup is kept for 7 days (`snapshot_days`), one a day for 30 days, and one a week for a year
+  (`weekly_days`). This applies to the cluster's lineage as a whole, and separately to each abandoned branch.
 - Pinned backups are kept, and so are the newest `least` verified backups of the cluster's own history.
 
 The log for a point in time is kept from the newest verified backup before it. Older backups need no log,
-because each is self-contained.
+because each is self-contained. A later backup stays too if that log does not lead to it from a verified one,
+as after a restore that included entries which were never archived.
 
 Ages count from the newest verified backup of the cluster's own history, not from a clock, so nothing expires
 once backups stop. The time between two backups counts for at most `Keep.gap_ns`: a longer gap may come from a
@@ -16,12 +17,14 @@ wrong clock, which must not delete recent backups.
 
 Nothing is deleted (`RetentionPlan.held`) while that history has no verified backup, or while another timeline
 may be alive: it has neither ended nor been retired, and has frames newer than the start of this one. It
-counts as dead once its newest frame is old enough to expire.
+counts as dead once its newest frame is old enough to expire. A conflict over `latest` never ages: both
+sides stay until an operator retires one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -34,6 +37,7 @@ DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
 """A week between two backups counts in full, even if the second one is late."""
 
+_NO_END = 1 << 64
 _MONDAY_NS = 4 * DAY_NS
 """The first Monday after the beginning of 1970."""
 
@@ -64,7 +68,8 @@ class TimelineItem(NamedTuple):
     """A timeline. Its own log begins after `base_index`. It has the parent's entries up to `fork_index`.
 
     `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
-    its newest frame; 0 for none.
+    its newest frame; 0 for none. `is_detached`: the parent's archived log is not known to have the entry
+    that this timeline forked from.
     """
 
     timeline: Timeline
@@ -74,6 +79,7 @@ class TimelineItem(NamedTuple):
     made_ns: int
     ended: bool
     last_time_ns: int
+    is_detached: bool = False
 
 
 class BackupItem(NamedTuple):
@@ -95,23 +101,26 @@ class BackupItem(NamedTuple):
 
 
 class SegmentItem(NamedTuple):
-    """A file of the log, with the entries first_index .. last_index."""
+    """A file of the log, with at most the entries first_index .. last_index. Those after `intact_index` are
+    missing or corrupt, or do not continue the previous file."""
 
     name: str
     timeline: Timeline
     first_index: int
     last_index: int
+    intact_index: int = _NO_END
 
 
 class Contents(NamedTuple):
     """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
-    nothing, or ""."""
+    nothing, or "". `conflict` is a reason to keep all backups and log, or ""."""
 
     timelines: Mapping[Timeline, TimelineItem]
     own: Timeline
     backups: Sequence[BackupItem]
     segments: Sequence[SegmentItem]
     suspended: str = ""
+    conflict: str = ""
 
 
 class RetentionPlan(NamedTuple):
@@ -138,7 +147,7 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days
     snapshots_ns, days_ns, weeks_ns = (_days_before(times, days, keep.gap_ns) for days in limits)
     since_ns = min(snapshots_ns, days_ns)
-    if reason := contents.suspended or _rival(contents, since_ns):
+    if reason := contents.suspended or _rival(contents, since_ns) or contents.conflict:
         return _keep_all(contents, since_ns, reason)
     stays = _needed_log(contents, since_ns)
     for backup in contents.backups:
@@ -148,12 +157,15 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
             stays[backup.name] = "its age is unknown"
         elif backup.time_ns >= snapshots_ns:
             stays.setdefault(backup.name, f"younger than {keep.snapshot_days} days")
-    for name in _newest_of_each(contents.backups, DAY_NS, days_ns):
+    branches = _branches(contents)
+    for name in _newest_of_each(branches, DAY_NS, days_ns):
         stays.setdefault(name, "the newest of its day")
-    for name in _newest_of_each(contents.backups, 7 * DAY_NS, weeks_ns):
+    for name in _newest_of_each(branches, 7 * DAY_NS, weeks_ns):
         stays.setdefault(name, "the newest of its week")
     for backup in verified[: max(1, keep.least)]:
         stays.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
+    for name in _unreached(contents, stays, since_ns):
+        stays.setdefault(name, "no log leads to it from a verified backup")
     # The oldest go first: if this ends early, the log that is left has no gap.
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
     going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]
@@ -162,7 +174,7 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
 
 def own_verified(contents: Contents) -> list[BackupItem]:
     """The verified backups of the cluster's own history, newest first."""
-    own = _ancestry(contents, contents.own)
+    own = dict(_ancestry(contents, contents.own))
     verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, own))
     return sorted(verified, key=_age, reverse=True)
 
@@ -199,55 +211,133 @@ def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
     return times[-1] - left_ns
 
 
-def _newest_of_each(backups: Iterable[BackupItem], period_ns: int, since_ns: int) -> list[str]:
-    """The newest backup of each period, on each timeline: a verified one, if there is any."""
+def _branches(contents: Contents) -> dict[BackupItem, Timeline]:
+    """Each complete backup, with the last timeline of its branch. The cluster's lineage is one branch. Each
+    other lineage, newest first, gets the backups that are left on it."""
+    left = _complete_backups(contents)
+    branches: dict[BackupItem, Timeline] = {}
+    visited: set[Timeline] = set()
+    for tip in (contents.own, *sorted(contents.timelines, reverse=True)):
+        for timeline, last_index in _ancestry(contents, tip):
+            branches |= {backup: tip for backup in left[timeline] if backup.index <= last_index}
+            left[timeline] = [backup for backup in left[timeline] if backup.index > last_index]
+            if timeline in visited:
+                break
+            visited.add(timeline)
+    return branches
+
+
+def _newest_of_each(branches: Mapping[BackupItem, Timeline], period_ns: int, since_ns: int) -> list[str]:
+    """The newest backup of each period, on each branch: a verified one, if there is any."""
     best: dict[tuple[Timeline, int], BackupItem] = {}
-    for backup in backups:
-        period = backup.timeline, (backup.time_ns - _MONDAY_NS) // period_ns
-        if backup.complete and (period not in best or _worth(best[period]) < _worth(backup)):
+    for backup, branch in branches.items():
+        period = branch, (backup.time_ns - _MONDAY_NS) // period_ns
+        if period not in best or _worth(best[period]) < _worth(backup):
             best[period] = backup
     return [backup.name for backup in best.values() if backup.time_ns >= since_ns]
 
 
 def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
-    """The log from since_ns on, and what a restore to a time in it begins with, on every timeline."""
+    """The log from since_ns on, and the backup that a restore to that time begins with, on every lineage."""
     reasons: dict[str, str] = {}
     since = time_text(max(0, since_ns), 0)
-    for item in contents.timelines.values():
-        if item.last_time_ns < since_ns and item.timeline != contents.own:
-            continue
-        reach = _ancestry(contents, item.timeline)
-        begins = [
-            backup
-            for backup in contents.backups
-            if backup.complete
-            and _is_on(backup, reach)
-            and (
-                backup.timeline != item.timeline
-                or backup.index == item.base_index
-                or backup.time_ns <= since_ns
-            )
-        ]
-        first = max(begins, key=_worth, default=None)
-        if first is not None:
-            reasons[first.name] = f"restores to {since} begin with it"
-        after_index = first.index if first is not None and first.verified else 0
-        for segment in contents.segments:
-            if after_index < segment.last_index and segment.first_index <= reach.get(segment.timeline, 0):
+    backups = _complete_backups(contents)
+    needed: dict[Timeline, list[tuple[int, int]]] = defaultdict(list)
+    visited: set[tuple[Timeline, int]] = set()
+    for tip in _recent_timelines(contents, since_ns):
+        for timeline, last_index in _ancestry(contents, tip):
+            if (timeline, last_index) in visited:
+                break
+            visited.add((timeline, last_index))
+            begins = (one for one in backups[timeline] if one.index <= last_index and one.time_ns <= since_ns)
+            first = max(begins, key=_worth, default=None)
+            after_index = first.index if first is not None and first.verified else 0
+            needed[timeline].append((after_index, last_index))
+            if first is not None:
+                reasons[first.name] = f"restores to {since} begin with it"
+                if first.verified:
+                    break
+    for segment in contents.segments:
+        for after_index, last_index in needed[segment.timeline]:
+            # Only the end of its log shows that a timeline was fenced. Without it, the rest would be a rival.
+            is_wanted = segment.first_index <= last_index or contents.timelines[segment.timeline].ended
+            if after_index < segment.last_index and is_wanted:
                 reasons[segment.name] = f"log since {since}"
     return reasons
 
 
-def _ancestry(contents: Contents, timeline: Timeline) -> dict[Timeline, int]:
+def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[str]:
+    """The backups at which a restorable window begins, because no verified backup and unbroken log that are
+    `kept` lead to them."""
+    backups = _complete_backups(contents)
+    log = _unbroken_log(segment for segment in contents.segments if segment.name in kept)
+    in_use = {*_recent_timelines(contents, since_ns), *log}
+    children = [item for item in contents.timelines.values() if item.timeline in in_use]
+    forks = {(item.parent, item.fork_index) for item in children}
+    reached: dict[Timeline | None, list[range]] = defaultdict(list)
+    unreached = []
+    for timeline, item in sorted(contents.timelines.items()):  # a parent comes before its children
+        runs = log.get(timeline, [])
+        if not item.is_detached and any(item.fork_index in window for window in reached[item.parent]):
+            reached[timeline].append(_window(runs, item.base_index))
+        # A cluster's first log needs no backup, because it begins with the empty state.
+        from_empty = _window(runs, 0)
+        for position, backup in enumerate(backups[timeline]):
+            window = _window(runs, backup.index)
+            is_first = position == 0 and item.parent is not None and timeline in in_use
+            is_base = is_first and (bool(runs) or backup.index == item.base_index)
+            begins_window = is_base or backup.index + 1 in window or (timeline, backup.index) in forks
+            if any(backup.index in one for one in reached[timeline]):
+                continue
+            is_needed = begins_window and backup.index not in from_empty
+            if is_needed:
+                unreached.append(backup.name)
+            if backup.verified and (is_needed or backup.name in kept):
+                reached[timeline].append(window)
+    return unreached
+
+
+def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]]:
+    """The indexes of each timeline's intact entries, as runs without a gap."""
+    log: dict[Timeline, list[range]] = {}
+    for segment in sorted(segments, key=_position):
+        runs = log.setdefault(segment.timeline, [])
+        stop = min(segment.last_index, segment.intact_index) + 1
+        if runs and segment.first_index <= runs[-1].stop:
+            runs[-1] = range(runs[-1].start, max(runs[-1].stop, stop))
+        elif segment.first_index < stop:
+            runs.append(range(segment.first_index, stop))
+    return log
+
+
+def _window(runs: Iterable[range], index: int) -> range:
+    """The indexes that these runs of log can restore from the state at `index`."""
+    return range(index, next((run.stop for run in runs if index + 1 in run), index + 1))
+
+
+def _recent_timelines(contents: Contents, since_ns: int) -> list[Timeline]:
+    """The timelines that have points in time which must stay restorable."""
+    items = contents.timelines.values()
+    return [item.timeline for item in items if item.last_time_ns >= since_ns or item.timeline == contents.own]
+
+
+def _complete_backups(contents: Contents) -> defaultdict[Timeline, list[BackupItem]]:
+    """The complete backups of each timeline, oldest first."""
+    backups = defaultdict(list)
+    for backup in sorted(contents.backups, key=lambda backup: backup.index):
+        if backup.complete:
+            backups[backup.timeline].append(backup)
+    return backups
+
+
+def _ancestry(contents: Contents, timeline: Timeline) -> Iterator[tuple[Timeline, int]]:
     """This timeline and its ancestors, each with the last index that this lineage has of it."""
-    last_indexes: dict[Timeline, int] = {}
-    last_index = 1 << 64
+    last_index = _NO_END
     item: TimelineItem | None = contents.timelines[timeline]
     while item is not None:
-        last_indexes[item.timeline] = last_index
+        yield item.timeline, last_index
         last_index = item.fork_index
         item = contents.timelines.get(item.parent) if item.parent else None
-    return last_indexes
 
 
 def _is_on(backup: BackupItem, reach: Mapping[Timeline, int]) -> bool:
