@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable
 from logging import INFO, WARNING
 
-from neumann.format.status import Problem
+from neumann.format.status import Problem, ProtectionStatus
 from neumann.node import status
 from neumann.node.host import Host
 from neumann.replica.replica import Replica
@@ -113,12 +113,20 @@ class ChangeLog:
             level, verdict = WARNING if remedy else INFO, "DOWN on this node"
             state = _NUMBER.sub("", reason), remedy
         elif replica.leads:
-            now = status.verdict(replica, replica.archiving.archiver, status.protection_status(replica))
+            protection = status.protection_status(replica)
+            now = status.verdict(replica, replica.archiving.archiver, protection)
             verdict, reason, remedy = now.verdict, now.reason, now.remedy
-            level = WARNING if any(problem.step != "starting" for problem in now.problems) else INFO
-            state = [(problem.step, problem.remedy) for problem in now.problems]
+            level = INFO if all(_is_expected(problem, protection) for problem in now.problems) else WARNING
+            state = level, [(problem.step, problem.remedy) for problem in now.problems]
         else:
             level, verdict, reason = INFO, "serving", "the leader logs the verdict of the cluster"
             state = verdict
         if self._has_changed("verdict", state):
             log.log(level, "%s: %s%s", verdict, reason, remedy and f"; remedy: {remedy}")
+
+
+def _is_expected(problem: Problem, protection: ProtectionStatus | None) -> bool:
+    """Whether a healthy start has this problem for a while. Until the first backup after a restore, `latest`
+    is restorable through the earlier timeline. A backup that fails or is late is another problem."""
+    awaits_first_backup = problem.step == "restore" and protection is not None and not protection.broken
+    return problem.step == "starting" or awaits_first_backup
