@@ -271,9 +271,11 @@ def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[
     `kept` lead to them."""
     backups = _complete_backups(contents)
     log = _unbroken_log(segment for segment in contents.segments if segment.name in kept)
-    in_use = {*_recent_timelines(contents, since_ns), *log}
-    children = [item for item in contents.timelines.values() if item.timeline in in_use]
-    forks = {(item.parent, item.fork_index) for item in children}
+    origins = {
+        _origin(contents, item)
+        for item in contents.timelines.values()
+        if item.base_index + 1 in _window(log.get(item.timeline, []), item.base_index)
+    }
     reached: dict[Timeline | None, list[range]] = defaultdict(list)
     unreached = []
     for timeline, item in sorted(contents.timelines.items()):  # a parent comes before its children
@@ -283,18 +285,25 @@ def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[
         # A cluster's first log needs no backup, because it begins with the empty state.
         from_empty = _window(runs, 0)
         for position, backup in enumerate(backups[timeline]):
-            window = _window(runs, backup.index)
-            is_first = position == 0 and item.parent is not None and timeline in in_use
-            is_base = is_first and (bool(runs) or backup.index == item.base_index)
-            begins_window = is_base or backup.index + 1 in window or (timeline, backup.index) in forks
-            if any(backup.index in one for one in reached[timeline]):
+            if any(backup.index in window for window in reached[timeline]):
                 continue
+            window = _window(runs, backup.index)
+            is_first = position == 0 and item.parent is not None and backup.time_ns >= since_ns
+            is_base = is_first and (bool(runs) or backup.index == item.base_index)
+            begins_window = is_base or backup.index + 1 in window or (timeline, backup.index) in origins
             is_needed = begins_window and backup.index not in from_empty
             if is_needed:
                 unreached.append(backup.name)
             if backup.verified and (is_needed or backup.name in kept):
                 reached[timeline].append(window)
     return unreached
+
+
+def _origin(contents: Contents, item: TimelineItem) -> tuple[Timeline | None, int]:
+    """The entry that this timeline continues. Its parent may have been left before it had any."""
+    while item.parent is not None and item.fork_index == contents.timelines[item.parent].base_index:
+        item = contents.timelines[item.parent]
+    return item.parent, item.fork_index
 
 
 def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]]:

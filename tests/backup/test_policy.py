@@ -11,6 +11,7 @@ import copy
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -52,6 +53,8 @@ class World:
     segments: dict[str, SegmentItem] = field(default_factory=dict)
     true_ns: dict[str, int] = field(default_factory=dict)
     left: set[str] = field(default_factory=set)
+    gone_at_fork: set[str] = field(default_factory=set)
+    """A restore may split a week between two branches after that week was thinned."""
 
     # --- what happens ----------------------------------------------------------------------------
 
@@ -85,6 +88,7 @@ class World:
         ]
         if not segments:
             return
+        self.gone_at_fork = self.backups.keys() - self.left
         cut = max(segments, key=lambda segment: segment.last_index)
         self.own = Timeline(self.own.counter + 1, len(self.timelines))
         self.index += JUMP
@@ -93,6 +97,15 @@ class World:
             self.own, cut.timeline, cut.last_index, self.index, self.log_ns, False, self.log_ns
         )
         self.back_up(verified=False)
+
+    def start_again(self) -> None:
+        """Continue at the end of the log on a new timeline, as a job without a volume does."""
+        parent = self.own
+        self.own = Timeline(parent.counter + 1, len(self.timelines))
+        self.timelines[self.own] = TimelineItem(
+            self.own, parent, self.index, self.index + JUMP, self.log_ns, False, self.log_ns
+        )
+        self.index += JUMP
 
     def expire(self, part: float = 1.0) -> RetentionPlan:
         """Delete what goes, or only the first part of it."""
@@ -143,12 +156,22 @@ class World:
         for name, backup in self.backups.items():
             if ages_ns[name] <= KEEP.snapshot_days * DAY_NS or backup.pinned_until_ns > self.log_ns:
                 assert backup in there
+        lineages = {tip: ancestry(self.timelines, tip) for tip in self.timelines}
+        branches = {
+            name: max(
+                tip for tip, reach in lineages.items() if backup.index <= reach.get(backup.timeline, -1)
+            )
+            for name, backup in self.backups.items()
+        }
         for days, period in ((KEEP.full_days, 1), (KEEP.weekly_days, 7)):
             made = {
-                name: period_of(backup, period) for name, backup in self.backups.items() if backup.complete
+                name: (branches[name], period_of(backup, period))
+                for name, backup in self.backups.items()
+                if backup.complete
             }
             past = {one for name, one in made.items() if ages_ns[name] > days * DAY_NS}
-            assert set(made.values()) - past <= {made[name] for name in self.left & made.keys()}
+            promised = {one for name, one in made.items() if name not in self.gone_at_fork}
+            assert promised - past <= {made[name] for name in self.left & made.keys()}
 
     def check_size(self) -> None:
         """After more than a year of good backups nothing is there that is not promised."""
@@ -160,9 +183,9 @@ class World:
         assert len(unpinned) <= 8 + 24 + 49
 
 
-def period_of(backup: BackupItem, days: int) -> tuple[Timeline, int]:
+def period_of(backup: BackupItem, days: int) -> int:
     """The day of the backup, or the week, which begins on Monday."""
-    return backup.timeline, (backup.time_ns // DAY_NS + 3) // days
+    return (backup.time_ns // DAY_NS + 3) // days
 
 
 def ancestry(timelines: dict[Timeline, TimelineItem], timeline: Timeline) -> dict[Timeline, int]:
@@ -272,3 +295,42 @@ def test_a_backup_of_unknown_age_stays():
     world.backups["snapshots/odd"] = BackupItem("snapshots/odd", world.own, 5, 0, False, False)
     world.left.add("snapshots/odd")
     assert "unknown" in world.expire().stays["snapshots/odd"]
+
+
+@pytest.mark.parametrize("hours", [1, 6])
+def test_a_timeline_for_each_run_keeps_what_one_timeline_keeps(hours):
+    job, service = World(), World()
+    for run in range(480):
+        if run:
+            job.start_again()
+        for world in (job, service):
+            world.write(hours)
+            world.back_up()
+            if run % 24 == 23:
+                world.expire()
+    job.check()
+    for kind in ("snapshots/", "wal/"):
+        kept = [sum(name.startswith(kind) for name in world.left) for world in (job, service)]
+        assert kept[1] <= kept[0] <= kept[1] + 1  # the oldest backup, from which the log reaches the others
+
+
+def test_the_oldest_backup_of_a_restored_timeline_expires_too():
+    world = World()
+    live(world, "days", 3)
+    world.restore(1)
+    live(world, "days", KEEP.weekly_days + 10)
+    world.check_size()
+
+
+def test_the_end_of_a_fenced_parent_stays_while_its_log_is_needed():
+    """Without the entry that ended it, its writes after the fork would look like a conflict."""
+    world = World()
+    live(world, "days", 1)
+    world.start_again()
+    world.write(1, FIRST)
+    end = list(world.segments)[-1]
+    world.timelines[FIRST] = world.timelines[FIRST]._replace(ended=True)
+    for day in range(KEEP.full_days + 5):
+        world.write(24)
+        world.back_up(verified=day > KEEP.full_days)
+    assert end in world.expire().stays
