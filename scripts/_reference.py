@@ -37,6 +37,7 @@ _VALUES = (
     *("BackupResult", "Listing", "BackupInfo", "TimelineInfo", "Window", "RestorePoint", "CopyInfo"),
     *("Verification", "DrillResult", "RestoreResult", "Expiry", "Pin", "DeletedBackup", "CopyResult"),
     *("Status", "MemberStatus", "ProtectionStatus", "Problem", "RestorableWindow", "StepResult"),
+    "CopyStatus",
 )
 _ALIASES = {
     "Operation": "one step of a batch",

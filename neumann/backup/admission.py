@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Protocol
 
-from neumann.archive import claim, ownership
+from neumann.archive import backups_only, claim, ownership
 from neumann.archive.catalog import Catalog
 from neumann.archive.contradiction import contradiction
 from neumann.backends.base import Backend
@@ -51,6 +51,7 @@ def admit(
     if init:
         check_owner(repository, manifest)
         repository.write(path, history_format.encode(history))
+        backups_only.end(backend, names.WAL)
     elif backend.capabilities.directories and not backend.exists(path):
         # Writing to an empty mount point would fill the wrong disk and hide the loss.
         is_archive = protect == repository.location and manifest.archiving.on

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from typing import Any, NamedTuple, Self
 
-from neumann.archive import claim, sources, timelines
+from neumann.archive import backups_only, claim, sources, timelines
 from neumann.archive.catalog import Catalog, KnownSegment, describe_lost_log
 from neumann.archive.targets import Target, TargetKind
 from neumann.backends.location import resolve
@@ -260,7 +260,8 @@ def _path_from(env: Env, request: Request, catalog: Catalog, directory: str, lis
     notes += unused
     has_snapshots = bool(snapshots)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
-    if not request.repository_alone:
+    means_backup = request.target.kind is TargetKind.LATEST and backups_only.is_on(catalog.names)
+    if not request.repository_alone and (tail or not means_backup):
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
