@@ -261,7 +261,7 @@ def _path_from(env: Env, request: Request, catalog: Catalog, directory: str, lis
     has_snapshots = bool(snapshots)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     means_backup = request.target.kind is TargetKind.LATEST and backups_only.is_on(catalog.names)
-    if not request.repository_alone and (tail or not means_backup):
+    if not request.repository_alone and (catalog.tail or not means_backup):
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
