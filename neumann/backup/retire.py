@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
-from functools import partial
 
 from neumann.archive import timelines
 from neumann.archive.catalog import Catalog
@@ -55,27 +54,42 @@ def latest_conflict(
     With a single timeline, this lists the backups and reads one manifest.
     """
     listed = list(repository.files.list(f"{repository.location}/{names.WAL}") if listed is None else listed)
-    command = partial(admin_command, "timeline-retire", "--repo", repository.location)
     retired = set(filter(None, map(names.parse_retired, listed)))
     if timeline in retired:
-        return WrongHistory(
-            f"timeline {timeline} is retired in {repository.location}",
-            remedy=f"give this cluster its own repository, or undo that: {command('--undo', timeline)}",
-        )
+        return retired_error(repository, timeline)
     highest = _highest_history(repository)
     known = {*filter(None, map(names.parse_history, listed)), *(one.timeline for one in highest)}
     if not known - retired - {timeline}:
         return None
+    others = timelines.competitors(open_timelines(repository), timeline)
+    return conflict_error(repository, timeline, others) if others else None
+
+
+def open_timelines(repository: RepositoryFiles) -> Catalog:
+    """The log of the repository, and the timeline of its highest backup."""
     catalog = open_log(repository)
-    for history in highest:
+    for history in _highest_history(repository):
         catalog.add_history(history)
-    others = [str(other) for other in timelines.competitors(catalog, timeline)]
-    if not others:
-        return None
+    return catalog
+
+
+def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHistory:
+    """The error for a cluster that runs on a retired timeline."""
+    undo = admin_command("timeline-retire", "--repo", repository.location, "--undo", timeline)
+    return WrongHistory(
+        f"timeline {timeline} is retired in {repository.location}",
+        remedy=f"give this cluster its own repository, or undo that: {undo}",
+    )
+
+
+def conflict_error(repository: RepositoryFiles, timeline: Timeline, others: list[Timeline]) -> WrongHistory:
+    """The error for a cluster whose timeline competes with these others."""
+    command = admin_command("timeline-retire", "--repo", repository.location, *others)
     return WrongHistory(
         f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
-        f"cluster has written timeline {' and '.join(others)} there",
-        remedy=f"stop that cluster or give it its own repository, then run: {command(*others)}",
+        f"cluster has written timeline {' and '.join(map(str, others))} there",
+        remedy="stop that cluster or give it its own repository; its rows stay readable with --timeline; "
+        f"then run: {command}",
     )
 
 

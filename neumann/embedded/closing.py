@@ -1,4 +1,4 @@
-"""Reports the writes that a protected store without peers has not uploaded when it stops.
+"""Reports the writes that a protected store without peers has not made restorable when it stops.
 
 Its directory may vanish with its container, so the application must learn of them. A note in the run
 directory records how far the last run got. Without it, a run that only reads during an outage of the
@@ -30,14 +30,17 @@ def require_last_upload(node: Node, *, retries: bool) -> Callable[[], None]:
     subject, known_index = f"{location} {replica.identity.timeline} ".encode(), 0
     with contextlib.suppress(OSError, Corrupt, ValueError):  # without the note, nothing counts as uploaded
         known_index = int(read_file(disk, path).removeprefix(subject))
-    if retries:
-        protection.retry_last_upload(known_index)
+    protection.expect_last_upload(known_index, retries=retries)
 
     def check() -> None:
         if cause := protection.missing_writes(replica):
+            obstacle = protection.obstacle()
+            remedy = "when the repository works, open and close the store again"
+            if obstacle is not None and obstacle.step == "timeline":
+                remedy = obstacle.remedy
             raise Unavailable(
-                f"the store is closed, but {location} lacks writes that are only on the local disk: {cause}",
-                remedy=f"keep {node.paths.root}; when the repository works, open and close the store again",
+                f"the store is closed, but a restore from {location} may lack its writes: {cause}",
+                remedy=f"keep {node.paths.root}; {remedy}",
                 detail={"data_dir": node.paths.root, "repository": location},
             )
         try:

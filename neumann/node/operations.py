@@ -268,7 +268,7 @@ async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
     elif replica.protector is not None:
         replica.protector.hurry(index)
         if is_first:
-            await replica.protector.refresh()
+            await replica.protector.refresh(index)
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + _PROTECTED_WAIT_S
     while (problem := _unprotected(replica, index)) and loop.time() < deadline_s:
@@ -284,10 +284,7 @@ def _unprotected(replica: Replica, index: int) -> str:
         if archiver.given_up_through >= index:
             raise ArchiveGap(f"entry {index} is not in the archive: the leader has skipped it")
         return "" if replica.state.archiving.through >= index else archiver.status.last_error or pending
-    report = replica.protector.status() if replica.protector is not None else None
-    if report is not None and report.window is not None and report.window.last_index >= index:
-        return ""
-    return report.problems[0].cause if report is not None and report.problems else pending
+    return replica.protector.unprotected(index) if replica.protector is not None else pending
 
 
 async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:

@@ -5,6 +5,7 @@
     stream.py       uploads committed frames and sealed segments
     monitor.py      schedules probes, and compares their findings with the leader's log
     probe.py        reads what a restore of `latest` needs, in a few requests
+    rivals.py       looks whether `latest` means this timeline
     log_files.py    blocking operations on the log in the repository
     hedging.py      runs those in threads, and repeats one that hangs
     failures.py     the steps that are failing now

@@ -16,20 +16,19 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from neumann.backends.base import Backend
-from neumann.backup import expire, listing, retire, take, verify
+from neumann.backup import expire, listing, take, verify
 from neumann.backup.access import backends_of, open_repository
-from neumann.backup.header_cache import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
+from neumann.backup.standing import standing_of
 from neumann.config import BackupConfig, Config
 from neumann.env.interfaces import Disk, Env, Openable, ReadableFile
-from neumann.errors import ArchiveGap, Corrupt, NeumannError, WrongHistory
+from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.protection.hedging import storage_error
 from neumann.restore.coverage import Archived, ClusterView
-from neumann.restore.path import latest_history, snapshots_in
 from neumann.runtime import file_env
 
 if TYPE_CHECKING:  # a worker does not load the node
@@ -87,23 +86,12 @@ class Expire:
 
 @dataclass(frozen=True)
 class FindConflict:
-    """Decides whether `latest` means this timeline."""
+    """Decides whether `latest` means this timeline. Only a running node of release 0.4 or older asks."""
 
     timeline: Timeline
 
     def run(self, repository: RepositoryFiles, env: Env) -> Problem | None:
-        if (conflict := retire.latest_conflict(repository, self.timeline)) is not None:
-            return Problem("timeline", conflict.message, conflict.remedy)
-        catalog = open_log(repository)
-        for snapshot in snapshots_in(repository.files, repository.snapshots)[0]:
-            catalog.add_history(snapshot.manifest.history)
-        try:
-            latest_history(catalog)
-        except (ArchiveGap, Corrupt, WrongHistory) as error:
-            where = f"{repository.location}/{names.WAL}"
-            remedy = f"put that timeline's history file back, or move all its files out of {where}"
-            return Problem("timeline", f"`latest` would be refused: {error.message}", remedy)
-        return None
+        return standing_of(repository, self.timeline).problem
 
 
 @dataclass(frozen=True)

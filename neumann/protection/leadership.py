@@ -75,7 +75,7 @@ class Leadership:
         self._reuploaded: set[str] = set()
         self._has_listed = self._is_listing_due = False
         watch = self._monitor
-        loops = self._stream_log, watch.run, watch.decide_conflicts, watch.clean, self._maintain
+        loops = self._stream_log, watch.run, watch.rivals.run, watch.clean, self._maintain
         self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
 
     def serves(self, replica: Replica | None) -> bool:
@@ -148,6 +148,8 @@ class Leadership:
         The caller limits the time."""
         through, self.stream.is_hurried = self.replica.raft.commit_index, True
         is_alone, verified = len(self.replica.raft.voters) == 1, self._verified
+        if is_alone:
+            await self._monitor.refresh(_FRESH_S)  # files may have been lost since the last probe
         while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
             view = self._monitor.view
             if view is not None and self.stream.index >= through and not self.stream.garbage:
@@ -175,6 +177,16 @@ class Leadership:
                 admin_command("backup-verify", "--repo", self.location),
                 admin_command("expire", "--repo", self.location, "--confirm"),
             )
+
+    async def confirm(self) -> None:
+        """After `finish`: find out whether a restore of `latest` reaches what was uploaded."""
+        if self._monitor.is_stale or self._lack_of_files() or "probe" in self._failures.steps:
+            await self._monitor.probe()
+            self._failures.clear("probe")
+        else:
+            await self._monitor.rivals.look()
+        if (error := self._failures.error("timelines")) is not None:
+            raise error
 
     def _known_corruption(self) -> str:
         return self._corruption(self._monitor.view) if self._monitor.view is not None else ""
@@ -265,13 +277,17 @@ class Leadership:
 
     def _corruption(self, view: View) -> str:
         """Why `latest` cannot be restored from the repository, or ""."""
-        base, timeline = view.findings.base, self._history.timeline
+        base = view.findings.base
         if base is None:
-            return f"{self.location} has no complete backup of timeline {timeline}"
+            return f"{self.location} has no complete backup of timeline {self._history.timeline}"
         if base.is_changed:
             return f"a table file of backup {base.backup} has changed in {self.location}"
         if (check := view.findings.last_check(base.backup)) is not None and check.error:
             return f"backup {base.backup} failed its last check: {check.error}"
+        return self._gap(view)
+
+    def _gap(self, view: View) -> str:
+        timeline = self._history.timeline
         lost = self.replica.archiving.archiver.given_up_through
         if hole := view.hole or (lost if lost > view.end else 0):
             return f"the log of timeline {timeline} in {self.location} is missing or corrupt at index {hole}"
@@ -400,13 +416,59 @@ class Leadership:
     async def _submit(self, job: jobs.Job[T]) -> T:
         return await jobs.submit(self._node.env, self.settings, self.location, job)
 
+    # --- whether a restore of `latest` reaches an index ---------------------------------------------
+
+    def obstacle(self) -> Problem | None:
+        """What is known to keep the uploaded writes out of a restore of `latest`."""
+        view = self._monitor.view
+        if view is not None and view.fault is not None and view.fault.step == "second-writer":
+            return view.fault
+        for step in (*ACCESS_STEPS, "timelines"):
+            if isinstance(error := self._failures.error(step), WrongHistory):
+                return Problem(step, error.message, error.remedy)
+        if (standing := self._monitor.rivals.standing) is not None and not standing.has_writes:
+            return standing.problem
+        if lack := self._lack_of_files():
+            return Problem("restore", f"the latest state cannot be restored: {lack}", _AUTOMATIC)
+        return None
+
+    def _lack_of_files(self) -> str:
+        """Like `_corruption`, but the files of its ancestors may stand in for a timeline's first backup."""
+        if (view := self._monitor.view) is None:
+            return ""
+        if self.replica.state.archiving.through < self._monitor.lost_through:
+            return f"a part of the log of timeline {self._history.timeline} was lost in {self.location}"
+        return self._gap(view) if view.findings.uses_parent else self._corruption(view)
+
+    def reaches(self, index: int) -> bool:
+        """Whether a restore of `latest` is known to have the writes through this index: they were uploaded,
+        and a look that began after that found no obstacle. `wait_protected` and `close` require this, and
+        SAFE requires it for the log up to the last probe."""
+        is_confirmed = index <= min(self.stream.index, self._monitor.rivals.index)
+        return is_confirmed and self._monitor.view is not None and self.obstacle() is None
+
+    def unprotected(self, index: int) -> str:
+        """Why `wait_protected` cannot return for this index yet, or "". Requests the look that it needs."""
+        if index <= self.stream.index:
+            self._monitor.rivals.request(index)
+        report = self.status()
+        if self.reaches(index) and report.window is not None:
+            return ""
+        if report.problems:
+            return report.problems[0].cause
+        return f"the upload of index {index} has not been confirmed"
+
     # --- the status --------------------------------------------------------------------------------
 
-    async def refresh(self) -> None:
+    async def refresh(self, index: int = 0) -> None:
         """Probe if the last probe is some seconds old, and let a new leader finish its first steps. Waits for
-        a bounded time: a repository that hangs must not hang the status."""
+        a bounded time: a repository that hangs must not hang the status.
+
+        A caller that waits for an `index` never relies on an earlier look for rivals."""
         try:
             async with asyncio.timeout(_REFRESH_S):
+                if 0 < index <= self._monitor.rivals.index:
+                    await self._monitor.rivals.look()
                 await self._monitor.refresh(_FRESH_S)
                 while {problem.step for problem in self.status().problems} == {"starting"}:
                     await asyncio.sleep(POLL_S / 5)
@@ -418,6 +480,8 @@ class Leadership:
         stream, view = self.stream, self._monitor.view
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
+        if not problems and (obstacle := self.obstacle()) is not None:
+            problems = (obstacle,)
         errors = (self._failures.error(step) for step in ACCESS_STEPS)
         fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
         is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(

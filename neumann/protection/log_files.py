@@ -54,9 +54,14 @@ def key_of(name: str) -> str:
     return f"{names.WAL}/{name}"
 
 
+def parse_name(name: str) -> tuple[Timeline, int] | None:
+    """(timeline, first index) of a segment or part; None for another name."""
+    return names.parse_segment(name) or names.parse_part(name)
+
+
 def first_index_of(name: str) -> int:
     """The first index in the name of a segment or part."""
-    parsed = names.parse_segment(name) or names.parse_part(name)
+    parsed = parse_name(name)
     assert parsed is not None
     return parsed[1]
 
@@ -168,23 +173,29 @@ def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
     return _listed_end(backend, history.timeline, archived_index)
 
 
-def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
+def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entry]:
+    """The timeline's segments and parts that begin after this index."""
     listed: dict[str, Entry] = {}
-    after = after_index(timeline, archived_index)
+    after = after_index(timeline, index)
     while after < names.history_name(timeline):
         page = backend.list(names.WAL, after=after, limit=PAGE)
         listed |= page
         if len(page) < PAGE:
             break
         after = max(page)
-    segments = [name for name in listed if (parsed := names.parse_segment(name)) and parsed[0] == timeline]
+    return {
+        name: one for name, one in listed.items() if (parsed := parse_name(name)) and parsed[0] == timeline
+    }
+
+
+def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
+    listed = list_log(backend, timeline, archived_index)
+    segments = list(filter(names.parse_segment, listed))
     last = next(filter(None, (read_seal(backend, name, listed[name]) for name in reversed(segments))), None)
     parts = {
         name: entry.size
         for name, entry in listed.items()
-        if (parsed := names.parse_part(name))
-        and parsed[0] == timeline
-        and parsed[1] > (last.last_index if last else 0)
+        if (parsed := names.parse_part(name)) and parsed[1] > (last.last_index if last else 0)
     }
     for name in sorted(parts, reverse=True):
         if (read := read_part(backend, name)) is not None:

@@ -12,18 +12,18 @@ from typing import NamedTuple
 from neumann.backup.repository import RepositoryFiles
 from neumann.errors import NeumannError
 from neumann.format.status import Problem
-from neumann.protection import jobs, log_files
+from neumann.protection import log_files
 from neumann.protection.failures import Failures
 from neumann.protection.hedging import Calls
 from neumann.protection.log_files import first_index_of, key_of
 from neumann.protection.probe import Findings, probe
+from neumann.protection.rivals import Rivals
 from neumann.protection.stream import POLL_S, Stream
 from neumann.replica.replica import Replica
 
 _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
-_CONFLICT_AGAIN_S = 60.0
 _CLEAN_MAX = 1000
 
 
@@ -40,15 +40,6 @@ class View(NamedTuple):
     fault: Problem | None
     started_s: float
     wall_ns: int
-
-
-class _Conflict(NamedTuple):
-    """Whether another timeline competes for `latest`, given these `others` and this `activity`."""
-
-    others: frozenset[str]
-    activity: frozenset[str]
-    problem: Problem | None
-    decided_s: float
 
 
 async def wait_for(event: asyncio.Event, timeout_s: float) -> None:
@@ -73,6 +64,9 @@ class Monitor:
     ) -> None:
         self.view: View | None = None
         self.changed = asyncio.Event()
+        self.lost_through = 0
+        """A part is known to be missing or changed until the sealed segments reach this index."""
+        self.rivals = Rivals(replica, repository, stream, calls, failures)
         self._replica = replica
         self._history = replica.manifest.history
         self._location = location
@@ -81,9 +75,7 @@ class Monitor:
         self._calls = calls
         self._failures = failures
         self._wanted = asyncio.Event()
-        self._others_changed = asyncio.Event()
         self._findings: Findings | None = None
-        self._conflict = _Conflict(frozenset(), frozenset(), None, 0.0)
         self._interval_s = _LOCAL_INTERVAL_S
         self._running_since_s: float | None = None
 
@@ -103,13 +95,10 @@ class Monitor:
     @property
     def conflict(self) -> Problem | None:
         """Why `latest` does not mean this timeline, or may not."""
-        findings = self.view.findings if self.view is not None else Findings()
-        if not findings.others:
-            return None
-        if self._conflict.problem is None and not self._is_decided(findings):
-            cause = f"{self._location} has another timeline, and the leader is checking what `latest` means"
+        if (standing := self.rivals.standing) is None:
+            cause = f"the leader is checking what `latest` means in {self._location}"
             return Problem("starting", cause, "wait a few seconds")
-        return self._conflict.problem
+        return standing.problem
 
     async def refresh(self, age_s: float = 0.0) -> None:
         """Wait for a result that is at most this old now, or for a failure."""
@@ -131,20 +120,21 @@ class Monitor:
                 await asyncio.sleep(POLL_S)
             self._running_since_s = self.now_s
             try:
-                await self._probe()
+                await self.probe()
                 self._failures.clear("probe")
                 pause_s = self._interval_s if self._findings and self._findings.is_complete else 0.0
             except NeumannError as error:
                 self._failures.add("probe", error)
                 self._stream.note_failure(error)
                 pause_s = _RETRY_S
-            self._running_since_s = None
+            finally:
+                self._running_since_s = None
             self._wanted.clear()
             self.changed.set()
-            self._others_changed.set()
             await wait_for(self._wanted, pause_s)
 
-    async def _probe(self) -> None:
+    async def probe(self) -> None:
+        """Probe once, and look for rivals."""
         replica, stream, before = self._replica, self._stream, self._findings
         started = self.now_s, replica.env.clock.wall_ns()
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
@@ -175,6 +165,8 @@ class Monitor:
         elif findings.base is not None:
             stream.garbage |= {name for name in findings.parts if first_index_of(name) <= end}
             self._check_parts(findings, parts, writes == stream.writes and writes % 2 == 0)
+        self.rivals.higher_backups = findings.higher
+        await self.rivals.look()
         self.view = View(findings, end, hole, fault, *started)
 
     def _foreign_index(self, findings: Findings) -> int:
@@ -193,33 +185,10 @@ class Monitor:
         lost = (name not in listed or listed[name] < size for name, size in expected.items())
         if findings.has_changed_part or any(lost):
             stream.distrust_parts()
+            self.lost_through = stream.index
             stream.is_attached = False
         elif is_idle and listed != expected:
             stream.is_attached = False  # another writer: attaching tells whether it has the same log
-
-    def _is_decided(self, findings: Findings) -> bool:
-        known = self._conflict
-        is_recent = known.problem is not None and self.now_s - known.decided_s < _CONFLICT_AGAIN_S
-        return known.others == findings.others and (is_recent or known.activity == findings.activity)
-
-    async def decide_conflicts(self) -> None:
-        """Whenever other timelines change, have a worker decide what `latest` means. Runs until cancelled."""
-        replica = self._replica
-        while True:
-            await self._others_changed.wait()
-            self._others_changed.clear()
-            if self.view is None or not (findings := self.view.findings).others or self._is_decided(findings):
-                continue
-            job = jobs.FindConflict(self._history.timeline)
-            try:
-                problem = await jobs.submit(replica.env, replica.config.backup, self._location, job, "read")
-            except NeumannError as error:
-                self._failures.add("timelines", error)
-                await asyncio.sleep(_PATIENCE_S)
-                self._others_changed.set()
-            else:
-                self._failures.clear("timelines")
-                self._conflict = _Conflict(findings.others, findings.activity, problem, self.now_s)
 
     async def clean(self) -> None:
         """Delete the parts that segments have replaced. Runs until cancelled."""

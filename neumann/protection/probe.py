@@ -15,6 +15,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from neumann.archive import claim
+from neumann.archive.catalog import NO_END
 from neumann.backends.base import Entry
 from neumann.backends.prefetch import Prefetcher
 from neumann.backup.check_records import Check, check_names, read_check
@@ -24,11 +26,10 @@ from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.history import History
-from neumann.format.ids import LogPoint, Timeline
+from neumann.format.ids import LogPoint
 from neumann.protection import log_files
-from neumann.protection.log_files import PAGE, after_index
+from neumann.protection.log_files import first_index_of
 
-_SHORT_PAGE = 50
 _CANDIDATES_MAX = 4
 _NEW_CHECKS_MAX = 3
 _NEW_SEGMENTS_MAX = 1000
@@ -51,23 +52,23 @@ class Base(NamedTuple):
 class Findings:
     """What a probe found. The next probe takes it as its cache.
 
+    start         the index of the base, or without one, where the timeline begins
     segments      the last point of each segment after the base, by first index; None if it is corrupt
     checks        the newest checks of this timeline's backups by record name, newest first
-    others        names that show other timelines, if one may compete for `latest`
-    activity      the newest log file of each of them
-    uses_parent   the timeline has had no backup since its restore, and its ancestors have files here
+    higher        backups with an index above this timeline's, which another timeline has stored
+    uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
     is_complete   False if there were too many unknown segments for one probe
     read_files    how many log files this leader's probes had to read
     """
 
     base: Base | None = None
+    start: int = 0
     segments: dict[int, LogPoint | None] = field(default_factory=dict)
     log_bytes: int = 0
     parts: dict[str, Entry] = field(default_factory=dict)
     has_changed_part: bool = False
     checks: dict[str, Check] = field(default_factory=dict)
-    others: frozenset[str] = frozenset()
-    activity: frozenset[str] = frozenset()
+    higher: tuple[str, ...] = ()
     uses_parent: bool = False
     is_complete: bool = True
     read_files: int = 0
@@ -77,7 +78,7 @@ class Findings:
     @property
     def end(self) -> int:
         """The last index that the base and the sealed segments reach without a gap."""
-        index = self.base.point.index if self.base is not None else 0
+        index = self.start
         while (seal := self.segments.get(index + 1)) is not None and seal.index > index:
             index = seal.index
         return index
@@ -98,6 +99,7 @@ def probe(
     segments that the caller has written since then."""
     log_files.ensure_history(repository.backend, history)
     repository.backend.probe(repair=True)
+    claim.record_use(repository.backend, history)
     record = f"seals-{history.timeline}"
     before = before or Findings(uses_parent=True, cache=repository.read_cache(LOG, record).get("files", {}))
     known = {
@@ -110,17 +112,36 @@ def probe(
     highest = commit_index + _RESTORE_JUMP
     own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
     run.find_base(own)
-    listed = run.list_log()
-    run.read_log(listed)
-    run.find_others(listed, [names.snapshot_name(*one) for one in backups if one[0] >= highest])
+    run.read_log()
+    run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
     if before.uses_parent and run.findings.base is None and not run.findings.checks:
-        parent = history.records[-1].parent
-        has_older = any(one[0] < history.base.index for one in backups)
-        run.findings.uses_parent = has_older or parent in map(names.parse_history, listed)
+        run.findings.uses_parent = _ancestors_reach(repository, history, backups)
     if run.findings.unsaved > _UNSAVED_MAX:
         repository.write_record(LOG, record, {"files": run.findings.cache})
         run.findings.unsaved = 0
     return run.findings
+
+
+def _ancestors_reach(repository: RepositoryFiles, history: History, backups: list[tuple[int, int]]) -> bool:
+    """Whether a backup of an ancestor, and unbroken log after it, lead to the beginning of this timeline. The
+    restore that created it may have read another repository, or the log of a node."""
+    while len(history.records) > 1:
+        fork_index = history.records[-1].fork_index
+        history = History(history.cluster_id, history.records[:-1])
+        cache = repository.read_cache(LOG, f"seals-{history.timeline}").get("files", {})
+        run = _Probe(repository, history, Findings(cache=cache))
+        own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] <= fork_index]
+        try:
+            run.find_base(own)
+        except ColdObject:  # the first backup of this timeline does not need those files
+            return False
+        run.read_log(fork_index)
+        if run.end_of_parts() < fork_index:
+            return False
+        if (base := run.findings.base) is not None:
+            check = run.findings.last_check(base.backup)
+            return check is None or not check.error
+    return False
 
 
 class _Probe:
@@ -192,37 +213,12 @@ class _Probe:
 
     # --- the log -----------------------------------------------------------------------------------
 
-    def list_log(self) -> dict[str, Entry]:
-        """List wal/, skipping this timeline's log before the base, and older ones before their last file."""
-        history, base = self._history, self.findings.base
-        starts = {
-            one.parent: after_index(one.parent, one.fork_index) for one in history.records if one.parent
-        }
-        starts[history.timeline] = after_index(
-            history.timeline, (base or Base("", history.base, 0)).point.index
-        )
-        for name in self._before.cache:
-            if (parsed := _parse(name)) is not None and parsed[0] != history.timeline:
-                starts[parsed[0]] = after_index(parsed[0], parsed[1] - 1)
-        listed: dict[str, Entry] = {}
-        after, limit = "", _SHORT_PAGE
-        while True:
-            page = self.backend.list(names.WAL, after=after, limit=limit)
-            listed |= page
-            if len(page) < limit:
-                return listed
-            after, limit = max(page), PAGE
-            if (parsed := _parse(after)) is not None and starts.get(parsed[0], "") > after:
-                after = starts[parsed[0]]
-                limit = PAGE if parsed[0] == history.timeline else _SHORT_PAGE
-
-    def read_log(self, listed: Mapping[str, Entry]) -> None:
-        """Find the segments and parts after the base."""
-        findings, timeline = self.findings, self._history.timeline
-        after = (findings.base.point if findings.base is not None else self._history.base).index
-        own = {
-            name: one[1] for name in listed if (one := _parse(name)) and one[0] == timeline and one[1] > after
-        }
+    def read_log(self, last_index: int = NO_END) -> None:
+        """Find the segments and parts after the base that begin at `last_index` or before it."""
+        findings = self.findings
+        findings.start = (findings.base.point if findings.base is not None else self._history.base).index
+        listed = log_files.list_log(self.backend, self._history.timeline, findings.start)
+        own = {name: index for name in listed if (index := first_index_of(name)) <= last_index}
         findings.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
         findings.has_changed_part = any(
             old.size == new.size and old.version != new.version
@@ -246,6 +242,15 @@ class _Probe:
         findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
         for name, end in self._read_ends(segments):
             findings.segments[own[name]] = LogPoint(*end[:3]) if end else None
+
+    def end_of_parts(self) -> int:
+        """The last index that the segments, and the parts after them, reach without a gap."""
+        index = self.findings.end
+        parts = {name: one for name, one in self.findings.parts.items() if first_index_of(name) > index}
+        for name, end in sorted(self._read_ends(parts)):
+            if end and first_index_of(name) <= index + 1:
+                index = max(index, end[0])
+        return index
 
     def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, list[int]]]:
         """[index, term, chain, time] of the last frame of each file; [] if it is corrupt."""
@@ -283,30 +288,3 @@ class _Probe:
                 raise
             return None
         return [*last.end, last.time_ns] if last else []
-
-    # --- other timelines ---------------------------------------------------------------------------
-
-    def find_others(self, listed: Mapping[str, Entry], higher_backups: list[str]) -> None:
-        """Rule out the usual case: ancestors that ended before this timeline was created."""
-        history = self._history
-        retired = set(filter(None, map(names.parse_retired, listed)))
-        newest = {one[0]: name for name in listed if (one := _parse(name)) and one[0] != history.timeline}
-        known = {*filter(None, map(names.parse_history, listed)), *newest}
-        ancestors = {record.timeline for record in history.records[:-1]}
-        ends = dict(self._read_ends({name: listed[name] for name in newest.values()}))
-        created_ns = history.records[-1].time_ns
-        suspects = {
-            timeline
-            for timeline in known - {history.timeline}
-            if timeline not in ancestors
-            or (timeline in newest and not 0 < (ends[newest[timeline]] or [0])[-1] <= created_ns)
-        }
-        if suspects or higher_backups or history.timeline in retired:
-            markers = [name for name in listed if names.parse_history(name) or names.parse_retired(name)]
-            versions = (f"{name} {listed[name].version}" for name in markers)
-            self.findings.others = frozenset([*versions, *map(str, suspects), *higher_backups])
-            self.findings.activity = frozenset(newest[one] for one in suspects - retired if one in newest)
-
-
-def _parse(name: str) -> tuple[Timeline, int] | None:
-    return names.parse_segment(name) or names.parse_part(name)

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from neumann.backup.access import backends_of
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
-from neumann.format.status import ProtectionStatus
+from neumann.format.status import Problem, ProtectionStatus
 from neumann.node import status
 from neumann.node.node import Node
 from neumann.protection.copy_watch import CopyWatch
@@ -38,6 +38,7 @@ class Protection:
         self._is_leading = False
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
+        self._confirms_last_upload = False
         self._retries_last_upload = False
         self._known_index = 0
         self._hurried_through: float = 0
@@ -102,27 +103,38 @@ class Protection:
 
     # --- the last upload of a node without peers ---------------------------------------------------
 
-    def retry_last_upload(self, known_index: int) -> None:
-        """Make `finish` retry until its deadline. An earlier run has uploaded through `known_index`."""
-        self._retries_last_upload, self._known_index = True, known_index
+    def expect_last_upload(self, known_index: int, *, retries: bool) -> None:
+        """Make `finish` confirm its upload, and with `retries` try until its deadline. An earlier run has
+        protected the writes through `known_index`."""
+        self._confirms_last_upload = True
+        self._retries_last_upload = retries
+        self._known_index = known_index
 
     def uploaded_index(self, replica: Replica) -> int:
         """The last entry that is known to have reached the repository."""
         streamed = self._leadership.stream.index if self._leadership is not None else 0
         return max(streamed or self._known_index, replica.state.archiving.through)
 
+    def obstacle(self) -> Problem | None:
+        """What is known to keep uploaded writes out of a restore of `latest`."""
+        return self._leadership.obstacle() if self._leadership is not None else None
+
     def missing_writes(self, replica: Replica) -> str:
-        """Why the repository lacks client writes of this halted replica; "" if it has them all."""
-        if self._leadership is not None:
-            report = self._leadership.status()
-            # Until a restored timeline has a backup, a restore reaches it through its parent.
-            uses_parent = report.last_backup is None and len(replica.manifest.history.records) > 1
-            for problem in report.problems:
-                if problem.step == "second-writer" or (problem.step == "restore" and not uses_parent):
-                    return problem.cause
-        if not self._lacks_log(replica):
+        """Why a restore of `latest` may lack client writes of this halted replica; "" if it has them all."""
+        if (obstacle := self.obstacle()) is not None:
+            return obstacle.cause
+        if self._is_confirmed(replica):
             return ""
         return status.HELD if replica.archiving.archiver.is_held else self._last_error
+
+    def _is_confirmed(self, replica: Replica) -> bool:
+        """A run without writes needs no confirmation, so it can end during an outage."""
+        if self._lacks_log(replica):
+            return False
+        written = replica.applier.lag.last_write_index
+        if written <= self._known_index:
+            return True
+        return self._leadership is not None and self._leadership.reaches(written)
 
     def _lacks_log(self, replica: Replica) -> bool:
         index, clock = self.uploaded_index(replica), self._node.env.clock
@@ -142,9 +154,13 @@ class Protection:
             return None
         return replace(leadership.status(), copy=self._copy_watch.status())
 
-    async def refresh(self) -> None:
+    async def refresh(self, index: int = 0) -> None:
         if (leadership := self._current()) is not None:
-            await leadership.refresh()
+            await leadership.refresh(index)
+
+    def unprotected(self, index: int) -> str:
+        leadership = self._current()
+        return leadership.unprotected(index) if leadership is not None else "the upload has not begun"
 
     async def refresh_copy(self) -> None:
         await self._copy_watch.refresh()
@@ -171,10 +187,13 @@ class Protection:
             await asyncio.gather(*last.cancel(), return_exceptions=True)
         while True:
             try:
-                return await last.finish(through)
+                await last.finish(through)
+                if self._confirms_last_upload:
+                    await last.confirm()
+                return
             except NeumannError as error:
                 self._last_error = error.message
                 is_final = isinstance(error, WrongHistory | ArchiveGap) or not self._retries_last_upload
-                if is_final or not self._lacks_log(replica):
+                if is_final or self._is_confirmed(replica):
                     raise
             await asyncio.sleep(_RETRY_S)

@@ -390,6 +390,8 @@ class ArchiveLag:
 
     def __init__(self) -> None:
         self.break_index = 0
+        self.last_write_index = 0
+        """The last client entry, unless it was archived and in a snapshot before this start."""
         self.archived_time_ns = 0
         self._samples: deque[_Sample] = deque()
         self._entries = 0
@@ -398,6 +400,7 @@ class ArchiveLag:
     def note(self, header: FrameHeader, applied_ns: int = 0) -> None:
         """Count a frame. `applied_ns` is the monotonic time when it was applied, 0 for one found at start."""
         if header.kind is Kind.DATA:
+            self.last_write_index = header.last_index
             samples = self._samples
             self._entries += header.last_index - header.first_index + 1
             newest = samples[-1] if samples else None

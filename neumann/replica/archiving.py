@@ -58,8 +58,13 @@ class Protector(Protocol):
         """The current status, on a leader with `protect`."""
         ...
 
-    async def refresh(self) -> None:
-        """Bring the status up to date, if that takes no more than a short time."""
+    async def refresh(self, index: int = 0) -> None:
+        """Bring the status up to date, if that takes no more than a short time. `index` is the one that the
+        caller is about to wait for."""
+        ...
+
+    def unprotected(self, index: int) -> str:
+        """Why a restore of `latest` is not known to reach this index, or ""."""
         ...
 
     async def refresh_copy(self) -> None:
