@@ -36,7 +36,7 @@ from neumann.format.checksum import digest
 from neumann.format.names import SNAPSHOTS, WAL, Paths
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.format.times import time_text
-from neumann.restore import swap
+from neumann.restore import newest_backup, swap
 from neumann.restore.adopt import seen_on_disk
 from neumann.restore.bases import has_nearer_base, unlikely_backups
 from neumann.restore.clock_errors import refuse_unreliable_time
@@ -208,7 +208,11 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     if not request.as_new_cluster:
         _refuse_slow_clock(catalog, path, env.clock.wall_ns())
     path = path._replace(seen=path.seen | seen_on_disk(disk, Paths(request.data_dir)))
-    if catalog.is_empty and first_start is None:
+    if _means_newest_backup(request, catalog):
+        is_named = bool(request.timeline or request.running)
+        newest_backup.require_newest(catalog, source.snapshot_directory, path, is_timeline_named=is_named)
+        notes.append(newest_backup.describe(path))
+    elif catalog.is_empty and first_start is None:
         notes += _notes_on_missing_log(source.wal_directory or f"{request.repo}/wal", path, has_snapshots)
     notes += [f"not used: {error.message}" for error in path.rejected]
     if request.protect and request.protect == request.repo and not request.as_new_cluster:
@@ -227,6 +231,10 @@ def make_plan(env: Env, request: Request, prefetcher: Prefetcher) -> Plan:
     free = disk.free_bytes(_existing_parent(env, request.root))
     old = sum(swap.tree_bytes(disk, part) for part in (paths.raft, paths.store))
     return Plan(request, catalog, path, tuple(notes), old, needed + request.segment_bytes, free, prefetcher)
+
+
+def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
+    return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
 
 
 class _Choice(NamedTuple):
@@ -260,8 +268,7 @@ def _path_from(env: Env, request: Request, catalog: Catalog, directory: str, lis
     notes += unused
     has_snapshots = bool(snapshots)
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
-    means_backup = request.target.kind is TargetKind.LATEST and backups_only.is_on(catalog.names)
-    if not request.repository_alone and (catalog.tail or not means_backup):
+    if not request.repository_alone and not _means_newest_backup(request, catalog):
         snapshots += _local_snapshots(env, Paths(request.data_dir), clusters, notes)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
