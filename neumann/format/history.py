@@ -7,18 +7,19 @@ the archive holds the complete chain, and so does each manifest.
 
 from __future__ import annotations
 
-from itertools import pairwise
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import msgpack
 
 from neumann.errors import Corrupt
 from neumann.format import record
 from neumann.format.checksum import crc32c
-from neumann.format.fields import build, checked
+from neumann.format.fields import build, check_rows, checked
 from neumann.format.ids import LogPoint, Timeline
 
 _MAGIC = b"NEUHST01"
+_ROW = (tuple, tuple, int, int, int, int, int, str)
 
 # These reasons mark a fork, and must never change. They are not fields, because released readers reject new
 # fields. Up to release 0.4, each of them was "restored to latest", which marks nothing.
@@ -144,17 +145,27 @@ def from_plain(plain: object) -> History:
     cluster_id, rows = checked(plain, (bytes, tuple))
     if not rows:
         raise ValueError("not a timeline history")
-    records = tuple(map(_record, rows))
-    if any(after.parent != before.timeline for before, after in pairwise(records)):
+    first = _first_record(rows[0])
+    check_rows(rows[1:], _ROW)
+    timelines = tuple(row[0] for row in rows)
+    parents = tuple(row[1] for row in rows[1:])
+    check_rows(timelines + parents, (int, int))
+    if parents != timelines[:-1]:
         raise ValueError("a timeline whose parent is not the one before it")
-    return History(cluster_id, records)
+    return History(cluster_id, (first, *map(_later_record, rows[1:])))
 
 
-def _record(row: object) -> HistoryRecord:
+def _first_record(row: object) -> HistoryRecord:
     if type(row) is not tuple or len(row) != len(HistoryRecord._fields):
         raise ValueError("not a timeline's record")
     timeline, parent = build(Timeline, row[0]), None if row[1] is None else build(Timeline, row[1])
-    return HistoryRecord(timeline, parent, *checked(row[2:], (int, int, int, int, int, str)))
+    return HistoryRecord(timeline, parent, *checked(row[2:], _ROW[2:]))
+
+
+@lru_cache(maxsize=1 << 16)
+def _later_record(row: tuple[Any, ...]) -> HistoryRecord:
+    """Every manifest repeats the records of its ancestors. The cache lets all share one copy in memory."""
+    return HistoryRecord(Timeline(*row[0]), Timeline(*row[1]), *row[2:])
 
 
 def encode(history: History) -> bytes:
