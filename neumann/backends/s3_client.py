@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from neumann.backends import s3_listing
 from neumann.backends.s3_secrets import Secrets, install_log_filter
 from neumann.errors import ConfigError, NeumannError, Unavailable
 
@@ -114,6 +115,7 @@ def _connect(
         credentials.get_frozen_credentials = lambda: refresh(current)
         services = session.full_config.get("services", {}).get(settings.get("services"), {})
         endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
+        session.register(s3_listing.EVENT, s3_listing.parse_objects)
         return exceptions, session.create_client("s3", endpoint_url=endpoint, config=config)
     except (exceptions.PartialCredentialsError, exceptions.CredentialRetrievalError, OSError) as error:
         raise _no_credentials(secrets.redact(error)) from None

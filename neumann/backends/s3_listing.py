@@ -1,0 +1,46 @@
+"""Parses the objects in a page of a listing, in place of botocore.
+
+botocore's generic parser converts every field, including a date that is never used. With thousands of log
+files, that would be most of the CPU time of a start. It still parses the rest of the page, and all errors.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+from xml.etree import ElementTree
+
+EVENT = "before-parse.s3.ListObjectsV2"
+
+
+def parse_objects(
+    response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: object
+) -> None:
+    """Move the objects from the body of a response to its result. The handler of botocore's EVENT."""
+    if response_dict["status_code"] != HTTPStatus.OK:
+        return
+    try:
+        page = ElementTree.fromstring(response_dict["body"])
+        namespace = page.tag.removesuffix("ListBucketResult")
+        objects = [_object(element, namespace) for element in page if element.tag.endswith("Contents")]
+    except (ElementTree.ParseError, ValueError):
+        return  # botocore gets the unchanged body, and either understands it or reports it
+    if objects:
+        page[:] = [element for element in page if not element.tag.endswith("Contents")]
+        response_dict["body"] = ElementTree.tostring(page)
+        customized_response_dict["Contents"] = objects
+
+
+def _object(element: ElementTree.Element, namespace: str) -> dict[str, Any]:
+    """The fields that s3.py reads. ValueError if the key or the size is missing."""
+    if (key := element.findtext(f"{namespace}Key")) is None:
+        raise ValueError("an object without a key")
+    fields = {
+        "Key": key,
+        "Size": int(element.findtext(f"{namespace}Size", "")),
+        "ETag": element.findtext(f"{namespace}ETag", ""),
+        "StorageClass": element.findtext(f"{namespace}StorageClass"),
+    }
+    if (status := element.find(f"{namespace}RestoreStatus")) is not None:
+        fields["RestoreStatus"] = {field.tag.removeprefix(namespace): field.text for field in status}
+    return fields
