@@ -27,6 +27,7 @@ from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
+from neumann.protection import expiry_schedule
 from neumann.protection.hedging import storage_error
 from neumann.restore.coverage import Archived, ClusterView
 from neumann.runtime import file_env
@@ -75,13 +76,19 @@ class Verify:
 
 @dataclass(frozen=True)
 class Expire:
-    """Applies the retention policy."""
+    """Applies the retention policy, unless an earlier timeline did so within `interval_ns`."""
 
     keep: Keep
     timeline: str
+    interval_ns: int = 0
 
     def run(self, repository: RepositoryFiles, env: Env) -> expire.Expiry:
-        return expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
+        now_ns = env.clock.wall_ns()
+        if not expiry_schedule.is_due(repository, self.keep, self.timeline, now_ns, self.interval_ns):
+            return expire.Expiry(confirmed=False, deleted=(), marked=(), waiting=(), held="", since_ns=0)
+        expiry = expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
+        expiry_schedule.note_done(repository, self.keep, self.timeline, now_ns)
+        return expiry
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from neumann.backends.base import Backend
 from neumann.backends.location import normalize
 from neumann.backup.access import open_repository
 from neumann.backup.check_records import DRILL, Check
-from neumann.backup.policy import Keep
+from neumann.backup.policy import DAY_NS, Keep
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.take import RowCount
 from neumann.errors import Corrupt, NeumannError, RefusedByState, WrongHistory
@@ -397,12 +397,13 @@ class Leadership:
 
     async def _expire(self) -> None:
         keep = Keep.of(self._node.config.backup)
-        expiry = await self._submit(jobs.Expire(keep, str(self._history.timeline)))
+        interval_ns = round(self._node.config.backup.backup_every * 1e9) or DAY_NS
+        expiry = await self._submit(jobs.Expire(keep, str(self._history.timeline), interval_ns))
         self._steps.clear()
         self._is_listing_due = self.replica.archiving.archiver.status.files_total > jobs.LARGE_FILES
         if expiry.held:
             _log.warning("expire: suspended: %s", expiry.held)
-        else:
+        elif expiry.confirmed:
             _log.info("expire: %d files deleted", len(expiry.deleted))
 
     async def _list(self) -> None:
