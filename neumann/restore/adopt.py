@@ -294,7 +294,8 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
     if manifest.ended is not None:  # to override the fencing, the timeline must outrank its successor
         number = max(number, manifest.ended.successor.counter)
     fork_index, fork_time_ns = manifest.point.index, manifest.time_ns
-    jump = index_jump(fork_time_ns, now_ns) if fork.index_jump is None else fork.index_jump
+    state_ns = fork_time_ns or old.records[-1].time_ns  # the empty initial state has no time of its own
+    jump = index_jump(state_ns, now_ns) if fork.index_jump is None else fork.index_jump
     record = HistoryRecord(
         Timeline(number + 1, random64) if cluster_id is None else Timeline(1, random64),
         old.timeline if cluster_id is None else None,
