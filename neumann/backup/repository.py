@@ -14,6 +14,7 @@
       log/extent, headers, losses     see extent.py, known_log.py and losses.py
       copy/<digest of the target>     the last copy to another repository: see copy.py
       cluster/info, cluster/config    cluster-info, and the configuration without secrets
+    records/claim/                    which cluster came first: see archive/claim.py
 
 A backup is a self-contained published snapshot, so `rsync` and older releases can add backups, which have no
 record. Readers look for a table file in the backup's own directory, then in `tables/` (`table_path` in
