@@ -1,0 +1,119 @@
+"""Each run starts on an empty directory: after a first start that was killed, and with wrong clocks."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.archive import claim
+from neumann.backends.keys import create_key_file
+from neumann.backup.access import opened
+from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
+from neumann.format import names
+from neumann.protection.log_files import ensure_history
+from tests.protection.test_claim import new_history
+
+FIRST = new_history(1)
+DAY_S = 86_400
+SHIFTED_CLOCK = """
+import os, time
+def shifted(real=time.time_ns): return real() + int(os.environ["AHEAD_S"]) * 10**9
+time.time_ns = shifted
+"""
+
+
+def killed_first_start(repo, after="claim", key_file=""):
+    repo.mkdir()
+    with opened(str(repo), key_file) as (_, repository):
+        claim.acquire(repository.backend, FIRST, is_new=True)
+        if after != "claim":
+            ensure_history(repository.backend, FIRST, is_new=True)
+        if after == "empty part":
+            repository.write(f"wal/{names.segment_name(FIRST.timeline, 1)}.part", b"")
+
+
+def count_run(data, repo, **options):
+    with neumann.sync.open(data, protect=repo, **{"restore_if_missing": True, **options}) as db:
+        runs = db.increment("t", "runs")
+        db.wait_protected()
+        return runs
+
+
+@pytest.mark.parametrize(
+    ("after", "is_encrypted", "restores"),
+    [("claim", False, True), ("claim", True, True), ("history", False, False), ("empty part", False, True)],
+)
+def test_the_next_start_continues_a_killed_first_start(tmp_path, after, is_encrypted, restores):
+    repo = tmp_path / "repo"
+    key_file = str(tmp_path / "key") if is_encrypted else ""
+    key = {"encryption_key_file": key_file} if is_encrypted else {}
+    if is_encrypted:
+        create_key_file(key_file)
+    killed_first_start(repo, after, key_file)
+    assert count_run(tmp_path / "second", repo, restore_if_missing=restores, **key) == 1
+    assert count_run(tmp_path / "third", repo, **key) == 2
+    assert neumann.Repository(repo, **key).verify().ok
+    with opened(str(repo), key_file) as (_, repository):
+        assert claim.read(repository.backend) == (FIRST, True)
+
+
+def test_a_start_with_a_key_does_not_pass_over_a_claim_in_clear_text(tmp_path):
+    killed_first_start(tmp_path / "repo")
+    create_key_file(str(tmp_path / "key"))
+    with pytest.raises(WrongKey):
+        count_run(tmp_path / "data", tmp_path / "repo", encryption_key_file=tmp_path / "key")
+    assert os.listdir(tmp_path / "repo") == ["records"]
+
+
+def test_a_repository_that_has_lost_its_files_is_refused(tmp_path):
+    count_run(tmp_path / "first", tmp_path / "repo")
+    for number, kept in enumerate([("claim/*", "*.history"), ("claim/*",), ("*.history",), ("used",)]):
+        repo = shutil.copytree(tmp_path / "repo", tmp_path / f"repo{number}")
+        for path in list(repo.rglob("*")):
+            if path.is_file() and not any(map(path.match, kept)):
+                path.unlink()
+        shutil.rmtree(repo / "snapshots", ignore_errors=True)
+        with pytest.raises((NotFound, BeyondArchive)):
+            count_run(tmp_path / f"data{number}", repo)
+
+
+def test_backups_and_copies_of_another_cluster_respect_a_claim(tmp_path):
+    claimed = tmp_path / "claimed"
+    killed_first_start(claimed)
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "own") as db:
+        db.wait_protected()
+        with pytest.raises(WrongHistory):
+            db.backup(claimed)
+    with pytest.raises(WrongHistory):
+        neumann.Repository(tmp_path / "own").copy_to(claimed)
+    assert os.listdir(claimed) == ["records"]
+
+
+def run_job(root, data, expression, ahead_s=0):
+    """Evaluate an expression in a program whose clock is ahead, as is that of its node process."""
+    (root / "sitecustomize.py").write_text(SHIFTED_CLOCK)
+    job = f"""import neumann.sync
+with neumann.sync.open({data!r}, protect="repo", restore_if_missing=True) as db:
+    print({expression})
+    db.wait_protected()
+"""
+    environment = os.environ | {"PYTHONPATH": str(root), "AHEAD_S": str(ahead_s)}
+    return subprocess.check_output([sys.executable, "-c", job], cwd=root, env=environment, text=True).strip()
+
+
+def test_one_run_with_a_fast_clock_blocks_no_later_run(tmp_path):
+    for run, ahead_s in enumerate([0, DAY_S, 0, 0], 1):
+        assert run_job(tmp_path, f"data{run}", "db.increment('t', 'runs')", ahead_s) == str(run)
+
+
+def test_the_time_between_two_runs_counts_toward_expiry(tmp_path):
+    write = "db.put('t', 'hour', 1, expires_in=3600), db.put('t', 'week', 1, expires_in=7 * 86400)"
+    run_job(tmp_path, "first", write, ahead_s=-DAY_S)
+    neumann.Repository(tmp_path / "repo").restore(tmp_path / "by-operator", until="latest")
+    with neumann.sync.open(tmp_path / "by-operator") as db:
+        assert [row.key for row in db.scan("t")] == ["hour", "week"]
+    assert run_job(tmp_path, "second", "*(row.key for row in db.scan('t'))") == "week"
