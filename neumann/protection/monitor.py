@@ -208,7 +208,7 @@ class Monitor:
                 self._failures.clear("cleanup")
 
     def _remove(self, parts: list[str]) -> None:
-        self._repository().backend.remove_all(map(key_of, parts))
+        self._stream.backend().remove_all(map(key_of, parts))
 
 
 def _is_inside(location: str, directory: str) -> bool:

@@ -152,7 +152,7 @@ class Rivals:
 
     def _read(self, pushed: int) -> tuple[Backend, _Others, list[LogPoint]]:
         """Blocks. Also returns the ends of this timeline's segments after the index `pushed`."""
-        backend = self._repository().backend
+        backend = self._stream.backend()
         own = self._history.timeline
         markers: dict[str, Entry] = {}
         log_ends: dict[Timeline, dict[str, Entry]] = {}

@@ -47,6 +47,7 @@ class Stream:
     garbage          parts that an uploaded segment has replaced
     uploaded         segments that the probe has not seen yet, and need not read
     unconfirmed_index   until this index is archived, a part may be missing
+    backend          returns the open repository, and blocks the first time
     writes           counts the starts and ends of writes, so it is odd during one
     """
 
@@ -61,7 +62,7 @@ class Stream:
         self._replica = replica
         self._history = replica.manifest.history
         self._clock = replica.env.clock
-        self._backend = backend
+        self.backend = backend
         self._calls = calls
         self._failures = failures
         self._open_part = ""
@@ -162,7 +163,7 @@ class Stream:
         replica, archived = self._replica, self._replica.state.archiving.through
 
         def find() -> tuple[Backend, log_files.LogEnd]:
-            backend = self._backend()
+            backend = self.backend()
             end = log_files.find_end(backend, self._history, archived)
             if end.last is not None:
                 self._record_use(backend)
@@ -222,7 +223,7 @@ class Stream:
             name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
 
         def write() -> tuple[Backend, int, int]:
-            backend = self._backend()
+            backend = self.backend()
             header, frames = read_part(replica, after, last)
             data = b"".join([b"" if offset else header, *(frame.data for frame in frames)])
             if not offset and backend.capabilities.directories:
@@ -266,7 +267,7 @@ class Stream:
 
         def upload() -> log_files.Uploaded:
             data = read_file(replica.env.disk, path)
-            return log_files.put_segment(self._backend(), self._history, name, data, path)
+            return log_files.put_segment(self.backend(), self._history, name, data, path)
 
         done = await self._calls.run(upload, _SEGMENT_PATIENCE_S, replica.config.wal.segment_bytes_max // 8)
         self._segments.append((first_index, done.last))

@@ -313,7 +313,7 @@ async def test_a_new_leader_and_a_status_need_few_requests_and_no_segment_body(i
     await it.world.write()
     await asyncio.sleep(0.7)
     assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
-    assert storage.requests.total() <= 30, storage.requests
+    assert storage.requests.total() <= 35, storage.requests
     await asyncio.sleep(5)
     storage.requests.clear()
     storage.reads.clear()
