@@ -75,6 +75,8 @@ def _signature(function: object) -> dict[str, str]:
         default = _NEEDED if parameter.default is parameter.empty else repr(parameter.default)
         if parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
             default = "any number"
+        elif inspect.isfunction(parameter.default):
+            default = "a function"  # its repr has a memory address
         found[name] = f"{parameter.kind.name} {default}"
     return found
 
