@@ -2,21 +2,50 @@
 
 from __future__ import annotations
 
+import os
 import pickle
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 import neumann.sync
-from neumann.errors import ConditionFailed
+from neumann.env import local
+from neumann.errors import ConditionFailed, ConfigError, WrongHistory
 from neumann.format.command import EXPIRES_S_MAX
 
 _CLUSTER = "neumann://"
+_PER_CACHE = ("table", "shared", "wait_s", "timeout_s", "row_cache_bytes")
+"""The options that do not configure the node."""
 _stores: dict[tuple[str, str], neumann.sync.Store] = {}
 """Django creates a backend for each thread or request. They share a store, until the process ends."""
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def _following_a_restore(
+    method: Callable[Concatenate[NeumannCache, _P], _T],
+) -> Callable[Concatenate[NeumannCache, _P], _T]:
+    """The application's `restore_if_missing` may replace a directory that the cache has opened first."""
+
+    @wraps(method)
+    def call(cache: NeumannCache, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        db = cache._db
+        try:
+            return method(cache, *args, **kwargs)
+        except WrongHistory:
+            if cache._location.startswith(_CLUSTER):
+                raise
+        # The old store is not closed, because other threads must get the same error from it.
+        if _stores.get(cache._identity) is db:
+            _stores.pop(cache._identity, None)
+        return method(cache, *args, **kwargs)
+
+    return call
 
 
 class NeumannCache(BaseCache):  # type: ignore[misc]
@@ -27,25 +56,30 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         super().__init__(params)
         self._location, self._options = str(location), dict(params.get("OPTIONS", {}))
         self._table = self._options.pop("table", "django_cache")
+        self._identity = self._location, repr(sorted(self._options.items()))
 
     @property
     def _db(self) -> neumann.sync.Store:
-        identity = self._location, repr(sorted(self._options.items()))
-        if identity not in _stores:
+        if (db := _stores.get(self._identity)) is None:
             if self._location.startswith(_CLUSTER):
-                db = neumann.sync.connect(self._location.removeprefix(_CLUSTER), **self._options)
+                opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER), **self._options)
             else:
-                db = neumann.sync.open(self._location, **{"shared": True, **self._options})
-            if _stores.setdefault(identity, db) is not db:  # another thread was faster
-                db.close()
-        return _stores[identity]
+                opened = _open(self._location, self._options)
+            if (db := _stores.setdefault(self._identity, opened)) is not opened:  # another thread was faster
+                opened.close()
+        return db
 
+    @_following_a_restore
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         row = self._db.get(self._table, self.make_and_validate_key(key, version))
         return default if row is None else _load(row.value)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         names = {self.make_and_validate_key(key, version): key for key in keys}
+        return self._get_named(names)
+
+    @_following_a_restore
+    def _get_named(self, names: dict[str, str]) -> dict[str, Any]:
         return {names[row.key]: _load(row.value) for row in self._db.get_many(self._table, names) if row}
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
@@ -58,6 +92,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             return False
         return True
 
+    @_following_a_restore
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         key = self.make_and_validate_key(key, version)
         while row := self._db.get(self._table, key):
@@ -69,6 +104,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
     def delete(self, key: str, version: int | None = None) -> bool:
         return self.touch(key, 0, version)
 
+    @_following_a_restore
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         def add(stored: Any) -> Any:
             if stored is None:
@@ -83,9 +119,11 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         """Django's own is a get and a set, which loses increments and resets the expiry."""
         return await sync_to_async(self.incr)(key, delta, version)
 
+    @_following_a_restore
     def clear(self) -> None:
         self._db.delete_all(self._table)
 
+    @_following_a_restore
     def _write(
         self, key: str, stored: Any, timeout: Any, *, if_absent: bool = False, if_revision: int | None = None
     ) -> None:
@@ -97,6 +135,43 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             self._db.batch([neumann.Check(self._table, key, if_absent=True)])
         else:
             self._db.delete(self._table, key, if_revision=if_revision)
+
+
+def _open(directory: str, own: dict[str, Any]) -> neumann.sync.Store:
+    """A directory has one node, which runs with the settings of the latest `open`."""
+    options = {"shared": True, **_node_options(directory), **own}
+    has_settings = any(name not in _PER_CACHE for name in options)
+    if has_settings and not options.get("protect") and _runs_protected(directory):
+        raise ConfigError(
+            f"the OPTIONS of this cache would end the protection of {directory}",
+            remedy="give the cache the same protect as the running store, or its own LOCATION",
+            detail={"key": "protect"},
+        )
+    return neumann.sync.open(directory, **options)
+
+
+def _node_options(directory: str) -> dict[str, Any]:
+    """The node's options from all CACHES on this directory, so that the order of their use has no effect."""
+    merged: dict[str, Any] = {}
+    for cache in settings.CACHES.values() if settings.configured else ():
+        location = cache.get("LOCATION")
+        if not location or os.path.realpath(str(location)) != os.path.realpath(directory):
+            continue
+        for name, value in cache.get("OPTIONS", {}).items():
+            if name not in _PER_CACHE and str(merged.setdefault(name, value)) != str(value):
+                raise ConfigError(
+                    f"two CACHES in {directory} have different values for {name}",
+                    remedy="set it in only one of them, or give each its own LOCATION",
+                    detail={"key": name},
+                )
+    return merged
+
+
+def _runs_protected(directory: str) -> bool:
+    if not (local.socket_address(directory) or local.will_restart(directory)):
+        return False
+    with neumann.sync.open(directory, wait_s=0) as db:
+        return db.status().protection is not None
 
 
 def _dump(value: Any) -> int | bytes:
