@@ -147,8 +147,9 @@ def open(
 ) -> EmbeddedStore | SharedStore:
     """The store in the directory `path`, which is created if needed. Use it with `async with`, or await it.
 
-    With only a path, the node runs in this process. `shared=True` lets several processes use the store, and
-    runs the node in a process of its own. Each of these settings implies it:
+    With only a path, the node runs in this process, unless the store has been shared before. `shared=True`
+    lets several processes use the store, and runs the node in a process of its own. Each of these settings
+    implies it:
 
     - `node_id`, `listen` and `peers` ({id: "host:port"}) make the store a member of a cluster.
     - `admin_listen` serves HTTP: metrics, the status page and the rows.
@@ -168,7 +169,7 @@ def open(
         )
     from neumann.embedded import sharing
     from neumann.embedded.options import options_of
-    from neumann.env import child, local, owner, threads
+    from neumann.env import child, owner, threads
     from neumann.errors import BadInput
 
     named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
@@ -188,8 +189,8 @@ def open(
     threads.check_gevent(needs_threads=False, runs_node=True)
     if options.is_shared:
         child.check_interpreter()
-    may_attach = shared is None and not options.settings  # as a script does, beside a running service
-    if options.is_shared or (may_attach and (local.socket_address(data_dir) or local.will_restart(data_dir))):
+    is_script = shared is None and not options.settings
+    if options.is_shared or (is_script and sharing.needs_node_process(data_dir)):
         from neumann.embedded.shared import SharedStore
 
         return SharedStore(options)

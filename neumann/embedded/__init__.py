@@ -4,19 +4,20 @@ A store that several processes share, or that has peers or backups, runs its nod
 application that blocks its event loop or holds the GIL would otherwise cause elections, and the node must
 outlive any one web worker.
 
-options.py       the arguments of `neumann.open`, validated
-in_process.py    `EmbeddedStore`: the node runs on the caller's event loop
-shared.py        `SharedStore`: a client of the node process, over a Unix socket
-sharing.py       the open stores that the handles of `neumann.sync.open` share
-lifecycle.py     one run of a shared store: compare, restore, serve, last upload
-closing.py       the last upload at close
-leftover.py      compares a directory from an earlier run with the repository
-attachment.py    starts and supervises the node process; env/local.py has its files
-node_process.py  the node process
-preflight.py     checks an `open` before it replaces the node process
-sockets.py       the node process's listening sockets
-control.py       its attached applications
-admin_socket.py  its HTTP API, for neumann-admin
+options.py          the arguments of `neumann.open`, validated
+in_process.py       `EmbeddedStore`: the node runs on the caller's event loop
+shared.py           `SharedStore`: a client of the node process, over a Unix socket
+sharing.py          the open stores that the handles of `neumann.sync.open` share
+lifecycle.py        one run of a shared store: compare, restore, serve, last upload
+closing.py          the last upload at close
+protection_note.py  remembers that a directory is protected
+leftover.py         compares a directory from an earlier run with the repository
+attachment.py       starts and supervises the node process; env/local.py has its files
+node_process.py     the node process
+preflight.py        checks an `open` before it replaces the node process
+sockets.py          the node process's listening sockets
+control.py          its attached applications
+admin_socket.py     its HTTP API, for neumann-admin
 """
 
 from __future__ import annotations

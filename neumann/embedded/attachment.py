@@ -6,14 +6,15 @@ no process ids, and notices a killed application as well as one that closes.
 
 Control messages are MessagePack arrays. Releases replace each other through them, so they must stay stable.
 
-    to the node process     [ATTACH, identity, rank, may_replace, environment], [DETACH]
+    to the node process     [ATTACH, identity, rank, may_replace, environment, restores], [DETACH]
     its reply               [ATTACHED, whether identity and environment match, whether the application has
                             fewer credentials, whether the identity matches], or
-                            [OUTDATED, its ports, whether it has applications]
+                            [OUTDATED, its ports, whether it has restore_if_missing and applications]
     then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
                             [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
 
-Release 0.3.0 sends no environment, one field in ATTACHED, and none in OUTDATED.
+Release 0.3.0 sends no environment, one field in ATTACHED, and none in OUTDATED. Release 0.4.0 does not send
+`restores`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from neumann.env import local
-from neumann.env.child import python_command, start_helper
+from neumann.env.child import is_frozen, python_command, start_helper
 from neumann.env.disk import RealDisk, exists
 from neumann.env.lock import lock_shared, try_lock, try_lock_directory
 from neumann.env.owner import refusal_of_root
@@ -102,16 +103,20 @@ class Claim:
     It begins with the number of credentials, in three digits.
 
     The `main` of `module` runs the node. It reads `request` on standard input, followed by whether no
-    application has the store open. Its `check` tests a request beside a running node. Without a module the
-    application only attaches. `uploads`: the node has to stop in order, because it uploads its last writes
-    then. Forked children share the claim of their parent's `open`, and so know its `directory`."""
+    application that `restores` has the store open. Its `check` tests a request beside a running node.
+    `uploads`: the node has to stop in order, because it uploads its last writes then. `restores`: it has
+    `restore_if_missing`. Forked children share the claim of their parent's `open`, and so know its
+    `directory`.
+
+    A script, which has SCRIPT_RANK, starts a node process only while no application would."""
 
     identity: str
     rank: tuple[int, int]
-    module: str = ""
-    request: tuple[object, ...] = ()
+    module: str
+    request: tuple[object, ...]
     uploads: bool = False
     environment: str = ""
+    restores: bool = False
     directory: _Directory = field(default_factory=_Directory)
 
 
@@ -224,7 +229,7 @@ class Attachment:
                     logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
                 elif kind in (WAITING, READY):
                     if self.state == STARTING and self._root_refusal is None:
-                        self._hold(local.ATTACHED_LOCK, *([local.RESTART_LOCK] if self._claim.module else []))
+                        self._hold(*self._locks())
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
                     directory.stat = directory.stat or os.stat(self._data_dir)
                     directory.has_log = kind == READY or (directory.has_log and self._has_log())
@@ -248,6 +253,12 @@ class Attachment:
         finally:
             self._disconnect()
 
+    def _locks(self) -> Iterator[str]:
+        if self._claim.restores:
+            yield local.ATTACHED_LOCK
+        if self._claim.rank != SCRIPT_RANK:
+            yield local.RESTART_LOCK
+
     def _hold(self, *names: str) -> None:
         """The locks show that this application has the store open, even while no node process runs."""
         for name in names:
@@ -265,6 +276,7 @@ class Attachment:
         self._disconnect()
         claim, refusal, self._outdated = self._claim, self._root_refusal, None
         rank, environment = (claim.rank, claim.environment) if refusal is None else (SCRIPT_RANK, "")
+        restores = claim.restores and refusal is None
         try:
             control = _open_private(lambda: local.connect(self._data_dir, local.CONTROL))
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError, BlockingIOError):
@@ -272,7 +284,7 @@ class Attachment:
         control.setblocking(True)
         with self._sending:
             self._control = control
-            self._send([ATTACH, claim.identity, rank, may_replace, environment])
+            self._send([ATTACH, claim.identity, rank, may_replace, environment, restores])
             if self._leaving.is_set():
                 self._send([DETACH])
         messages = self._receive(control)
@@ -302,8 +314,10 @@ class Attachment:
 
     def _start_or_replace(self) -> Iterator[Any] | None:
         """Like `_greet`, but start a node process if needed. None if that process died immediately."""
-        if not self._claim.module or self._root_refusal is not None:
-            return self._wait_for_process()
+        if not self._may_start() and (messages := self._wait_for_process()):
+            return messages
+        if self._leaving.is_set():
+            return None
         if not self._has_run:
             RealDisk().make_dirs(self._data_dir)
         with contextlib.suppress(FileExistsError):
@@ -330,6 +344,13 @@ class Attachment:
         finally:
             _close_private(start_lock)
 
+    def _may_start(self) -> bool:
+        if self._root_refusal is not None:
+            return False
+        if self._claim.rank != SCRIPT_RANK:
+            return True
+        return not (is_frozen() or local.will_restart(self._data_dir))
+
     def _check(self, ports: list[int] | None) -> None:
         """Raise the error with which a node process would refuse this claim."""
         with _no_fork:
@@ -344,6 +365,7 @@ class Attachment:
             raise rpc.error_from_wire(reply[0])
 
     def _wait_for_process(self) -> Iterator[Any] | None:
+        """None if this application leaves, or may start the node process itself by now."""
         deadline = time.monotonic() + _RESTART_S
         while self._has_run or (local.will_restart(self._data_dir) and time.monotonic() < deadline):
             if self._leaving.wait(5 * _POLL_S):
@@ -351,6 +373,8 @@ class Attachment:
             self._claim.directory.check(self._data_dir)
             if messages := self._greet(may_replace=False):
                 return messages
+            if self._may_start():
+                return None
         raise self._root_refusal or Unavailable(
             f"the node process of {self._data_dir} is stopping or restarting", remedy="open the store again"
         )

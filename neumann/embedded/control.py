@@ -26,7 +26,7 @@ class Applications(logging.Handler):
     The node sets `ports`, which it listens on; `reload`, which reads its certificates again; and
     `on_abandoned`, for when the last application that needs it has ended without detaching."""
 
-    def __init__(self, identity: str, rank: tuple[int, int], environment: str | None) -> None:
+    def __init__(self, identity: str, rank: tuple[int, int], environment: str | None, restores: bool) -> None:
         super().__init__()
         self.ports: list[int] = []
         self.reload: Callable[[], asyncio.Task[None]] | None = None
@@ -34,6 +34,8 @@ class Applications(logging.Handler):
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
         self._identity, self._rank, self._environment = identity, rank, environment
+        self._restores = restores
+        self._warning: list[Any] | None = None
         self._loop = asyncio.get_running_loop()
         self._attached: list[_Connection] = []
         self._state: list[Any] = [STARTING]
@@ -54,6 +56,12 @@ class Applications(logging.Handler):
             self._state = list(state)
             for connection in self._attached:
                 connection.send(self._state)
+
+    def warn_each(self, text: str) -> None:
+        """Log a warning once in each attached application, and in each that attaches later."""
+        self._warning = [LOG, __name__, logging.WARNING, text.encode(errors="replace").decode()]
+        for connection in self._attached:
+            connection.send(self._warning)
 
     async def flush_connections(self) -> None:
         """Give the last messages a second to leave."""
@@ -81,9 +89,13 @@ class Applications(logging.Handler):
         rank: tuple[int, int],
         may_replace: bool,
         environment: str | None = None,
+        restores: bool = False,
     ) -> None:
-        if self.stop.is_set() or (identity != self._identity and rank > self._rank):
-            connection.send([OUTDATED, self.ports, bool(self._attached) and not self.stop.is_set()])
+        is_outranked = identity != self._identity and rank > self._rank
+        must_compare = identity == self._identity and restores and not self._restores
+        if self.stop.is_set() or is_outranked or must_compare:
+            is_in_use = self._restores and bool(self._attached) and not self.stop.is_set()
+            connection.send([OUTDATED, self.ports, is_in_use])
             if may_replace:
                 self.stop.set()
             return
@@ -97,6 +109,8 @@ class Applications(logging.Handler):
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
         has_fewer = (environment or "")[:3] < (self._environment or "")[:3]
         connection.send([ATTACHED, self._is_own(connection), has_fewer, identity == self._identity])
+        if self._warning is not None:
+            connection.send(self._warning)
         if self.reload is not None and identity == self._identity:  # `open` returns after it
             self.reload().add_done_callback(lambda _: connection.send(self._state))
         else:
@@ -156,7 +170,7 @@ class _Connection(asyncio.Protocol):
         self._unpacker.feed(data)
         for kind, *fields in self._unpacker:
             if kind == ATTACH:
-                self._applications._attach(self, *fields[:4])
+                self._applications._attach(self, *fields[:5])
             elif kind == DETACH:
                 self._applications._detach(self)
 

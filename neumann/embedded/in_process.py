@@ -8,6 +8,7 @@ event loop and has no port. For several processes, peers or backups, see shared.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from dataclasses import replace
@@ -15,6 +16,7 @@ from typing import Any, Self, TypeVar
 
 from neumann.client import Store, arguments
 from neumann.config import Config, NodeConfig
+from neumann.embedded import protection_note
 from neumann.embedded.options import not_open
 from neumann.env.identity import process_id
 from neumann.env.io_thread import interrupted
@@ -37,6 +39,8 @@ from neumann.query.statement import Params, QueryResult
 from neumann.replica.responses import end_all
 from neumann.runtime import real_env
 from neumann.store.table_reader import COLD, PeekResult
+
+log = logging.getLogger(__name__)
 
 NODE_ID = "embedded"
 _READS_PER_YIELD = 128
@@ -85,6 +89,8 @@ class EmbeddedStore(Store):
             raise
         _holders[self._real_path] = self._process
         try:
+            if warning := protection_note.warning(self._node.env.disk, self._config):
+                log.warning("%s", warning)
             await self._node.barrier()
             await self._node.host.running_replica().expiry.catch_up()
         except BaseException:

@@ -15,7 +15,7 @@ import msgpack
 import uvloop
 
 from neumann.config import Config, SecurityConfig, split_address
-from neumann.embedded import lifecycle
+from neumann.embedded import lifecycle, protection_note
 from neumann.embedded.admin_socket import admin_handler
 from neumann.embedded.attachment import FAILED, READY, STARTING, STOPPED, WAITING
 from neumann.embedded.control import LINGER_S, Applications
@@ -24,6 +24,7 @@ from neumann.embedded.options import config_of
 from neumann.embedded.preflight import check as check  # noqa: PLC0414 - see attachment.Claim
 from neumann.embedded.sockets import Sockets
 from neumann.env import daemon, local
+from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.io_thread import RealIoThread
 from neumann.env.shared_page import SharedPage
@@ -50,7 +51,8 @@ def main(control_fd: int, lock_fd: int) -> None:
 async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
     identity, rank, data_dir, node_id, settings, restore_if_missing, *rest = request
     environment, may_compare = rest or (None, False)  # release 0.3.0 does not send them
-    applications, sockets = Applications(identity, tuple(rank), environment), Sockets(data_dir)
+    applications = Applications(identity, tuple(rank), environment, restore_if_missing)
+    sockets = Sockets(data_dir)
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
     daemon.on_stop_signals(applications.stop.set)
     daemon.on_reload_signal(lambda: None)
@@ -70,6 +72,8 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         applications.ports = [
             split_address(a)[1] for a in (config.node.listen, config.node.admin_listen) if a
         ]
+        if warning := protection_note.warning(RealDisk(), config):
+            applications.warn_each(warning)
         process = _Process(applications, sockets, heartbeat)
         await lifecycle.run(process, config, restore_if_missing=restore_if_missing, may_compare=may_compare)
         applications.announce(STOPPED)

@@ -199,9 +199,9 @@ class SharedStore(Client):
 
 def _claim(options: Options) -> Claim:
     """A caller with settings outranks one without, such as a script. Otherwise the later `open` wins."""
-    if not options.is_shared:
-        return Claim("", SCRIPT_RANK)
     own = options.config.node
+    if not options.is_shared:
+        return Claim("", SCRIPT_RANK, _PROCESS, ("", SCRIPT_RANK, own.data_dir, own.id, {}, False, ""))
     described = repr((__version__, own.id, sorted(options.settings.items())))
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
@@ -215,7 +215,7 @@ def _claim(options: Options) -> Claim:
         options.restore_if_missing,
         environment,
     )
-    return Claim(identity, rank, _PROCESS, request, uploads, environment)
+    return Claim(identity, rank, _PROCESS, request, uploads, environment, options.restore_if_missing)
 
 
 def _environment(options: Options) -> str:

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet, WeakValueDictionary
 
 from neumann.client import Client
+from neumann.env import local
+from neumann.env.child import is_frozen
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
 
@@ -110,6 +112,17 @@ def close_unreferenced() -> None:
             with _mutex(store.directory[1]):
                 if store.is_unused:
                     store.evict()
+
+
+def needs_node_process(data_dir: str) -> bool:
+    """For an `open` without settings: whether a node in this process would lock an application out."""
+    if local.socket_address(data_dir) or local.will_restart(data_dir):
+        return True
+    directory = os.getpid(), os.path.realpath(data_dir)
+    runs_here = any(
+        one.directory == directory and not isinstance(one.store, Client) for one in _stores.copy()
+    )
+    return local.was_shared(data_dir) and not runs_here and not is_frozen()
 
 
 def file_ids(data_dir: str) -> list[tuple[int, int]]:

@@ -7,8 +7,8 @@
   page              socket: passes the memory that validates cached rows (env/shared_page.py)
   node.lock         held by the node process for its lifetime, as is a lock on .run/ itself
   start.lock        held by the application that starts or replaces the node process
-  attached.lock     shared by the applications that have the store open
-  restart.lock      shared by those of them that would start the node process again
+  attached.lock     shared by the applications that have the store open with restore_if_missing
+  restart.lock      shared by the applications that would start the node process again; the file stays
   stderr            the node process's standard error
 """
 
@@ -68,6 +68,11 @@ def will_restart(data_dir: str) -> bool:
     from neumann.env.lock import is_locked  # not on Windows
 
     return is_locked(f"{run_directory(data_dir)}/{RESTART_LOCK}")
+
+
+def was_shared(data_dir: str) -> bool:
+    """Whether an application has ever opened this directory as a shared store."""
+    return os.path.exists(f"{run_directory(data_dir)}/{RESTART_LOCK}")
 
 
 def connect(data_dir: str, name: str = RPC) -> socket.socket:

@@ -1,0 +1,49 @@
+"""The note with which a directory remembers that it was opened with `protect`.
+
+It holds no settings: the directory may be a copy, which must never upload to the original's repository.
+Its name is hidden, so released versions ignore it, and it outlasts a restore into the directory.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+
+from neumann.config import Config
+from neumann.env import local
+from neumann.env.files import write_durable
+from neumann.env.interfaces import Disk
+from neumann.remedy import admin_command
+
+log = logging.getLogger(__name__)
+
+_NAME = ".protected"
+
+
+def write(disk: Disk, root: str) -> None:
+    """Remember the protection. A full disk does not prevent the start."""
+    path = f"{root}/{_NAME}"
+    try:
+        if not disk.exists(path):
+            write_durable(disk, path, b"")
+    except OSError as error:
+        log.warning("%s could not be written, so an open without protect may not warn: %s", path, error)
+
+
+def find(disk: Disk, root: str) -> list[str]:
+    """The files that show a protected run. Release 0.4.0 left only the note of its last upload."""
+    return list(filter(disk.exists, (f"{root}/{_NAME}", f"{local.run_directory(root)}/uploaded")))
+
+
+def warning(disk: Disk, config: Config) -> str:
+    """What to log if this configuration leaves a protected directory unprotected, or ""."""
+    root = config.node.data_dir
+    if config.backup.protect or not (notes := find(disk, root)):
+        return ""
+    remove = shlex.join(["rm", *notes])
+    release_log = admin_command("archive-stop", "--data-dir", root, "--reason", "unprotected")
+    return (
+        f"{root} is a protected store, but is open without protect: its writes reach no repository until it "
+        f"is opened with protect again. To end protection on purpose, run `{remove}`, and run "
+        f"`{release_log}` while the store is open"
+    )
