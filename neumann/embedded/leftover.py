@@ -2,7 +2,8 @@
 
 An application without a volume may return to a machine that still has its old directory. Serving that would
 hide the writes that were made elsewhere, and fork the history. A directory is replaced only if that loses
-nothing, and neither a stray writer nor an outage keeps the application down.
+nothing but what an operator has discarded. Indexes and records decide that, never clocks. Neither a stray
+writer nor an outage keeps the application down.
 """
 
 from __future__ import annotations
@@ -10,22 +11,28 @@ from __future__ import annotations
 import contextlib
 import logging
 from enum import Enum, auto
+from typing import NamedTuple
 
+from neumann.archive import claim
 from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, search
 from neumann.archive.targets import Target, TargetKind
-from neumann.archive.timelines import NO_FORK, Stretch, has_writes, lineage_of, stretches
-from neumann.backup.access import opened_in
+from neumann.archive.timelines import has_writes, lineage_of
+from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
+from neumann.embedded import protection_note
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import Corrupt, NeumannError, WrongHistory
+from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format.frame import Kind
-from neumann.format.history import History
-from neumann.format.ids import LogPoint
+from neumann.format.history import History, HistoryRecord
+from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.node.startup import look
+from neumann.node.restoring import check_repository
+from neumann.node.startup import Action, Decision, look
+from neumann.protection import seen_rivals
+from neumann.remedy import admin_command
 from neumann.restore import swap
 from neumann.restore.adopt import read_identity
 from neumann.store.manifests import load_newest
@@ -35,6 +42,8 @@ log = logging.getLogger(__name__)
 
 COMPARE_S = 15.0
 """How long a repository that does not respond delays the start of an existing directory."""
+_UNMARKED_LATEST = "restored to latest"
+"""The reason of such a fork up to release 0.4."""
 
 
 class Leftover(Enum):
@@ -44,40 +53,78 @@ class Leftover(Enum):
     EMPTY = auto()
     """It never held a row and was never restored, and the repository has another state."""
     OUTDATED = auto()
-    """`latest` has all its writes, and later ones."""
+    """`latest` has left it behind, and has all its writes that no operator has discarded."""
 
 
 def compare(env: Env, config: Config) -> Leftover:
-    """Blocks, and holds no lock while it reads the repository. WrongHistory for rows of another cluster."""
+    """Blocks, and holds no lock while it reads the repository. Logs a conflict with `latest`.
+
+    Raises WrongHistory for rows of another cluster, and Unavailable as `keep_uncompared` does."""
     paths, location = Paths(config.node.data_dir), config.backup.protect
     try:
         if (member := _sole_member(env.disk, paths, config.node.id)) is None:
             return Leftover.KEPT
         manifest, own = member
-        history, is_empty = manifest.history, _never_held_a_row(manifest, own)
-        with opened_in(env, location, config.backup.encryption_key_file) as repository:
+        with contextlib.closing(backends_of(env)):
+            is_empty = _never_held_a_row(manifest, own)
+            action = _first_start(env, config) if is_empty else Action.WAIT
+            if action is Action.FORM:
+                return Leftover.KEPT
+            repository = open_repository(env, location, config.backup.encryption_key_file)
+            if action is Action.RESTORE:
+                is_owner = manifest.history.cluster_id in claim.owners(repository.backend)
+                return Leftover.KEPT if is_owner else Leftover.EMPTY
             archive = open_log(repository)
             if not archive.histories:
                 with_histories(archive, repository.backups(with_records=False))
-            others = {*archive.histories, *archive.timelines} - {history.timeline}
+            clusters = archive.cluster_ids() or claim.owners(repository.backend)
+            if not clusters or manifest.history.cluster_id in clusters:
+                return _compare_in_cluster(config, manifest, own, archive, seen_rivals.read(env.disk, paths))
             if is_empty:
-                is_behind = others or has_writes(
-                    archive, history.timeline, after_index=_last_write(own).index
-                )
-                return Leftover.EMPTY if is_behind else Leftover.KEPT
-            clusters = archive.cluster_ids()
-            if not clusters or history.cluster_id in clusters:
-                return Leftover.OUTDATED if others and _is_outdated(history, own, archive) else Leftover.KEPT
+                return Leftover.EMPTY
     except (NeumannError, OSError) as error:
-        log.warning(
-            "%s is not replaced, because comparing it with %s failed: %s", paths.root, location, error
-        )
+        keep_uncompared(env, config, str(error))
         return Leftover.KEPT
     raise WrongHistory(
-        f"{paths.root} has rows of cluster {history.cluster_id.hex()}, and {location} is the repository of "
-        f"cluster {min(clusters).hex()}",
+        f"{paths.root} has rows of cluster {manifest.history.cluster_id.hex()}, and {location} is the "
+        f"repository of cluster {min(clusters).hex()}",
         remedy=f"correct the path or protect; or, to restore instead, move {paths.root} elsewhere",
     )
+
+
+def keep_uncompared(env: Env, config: Config, cause: str) -> None:
+    """Log that the comparison has failed. A placeholder raises Unavailable, as a missing directory does."""
+    root, location = config.node.data_dir, config.backup.protect
+    if is_placeholder(env, config):
+        raise Unavailable(
+            f"{root} is empty, and {location} can't be checked for backups: {cause}",
+            remedy="open the store again when the repository can be read",
+        )
+    log.warning("%s is not replaced, because comparing it with %s failed: %s", root, location, cause)
+
+
+def is_placeholder(env: Env, config: Config) -> bool:
+    """Whether an `open` without `protect` has created this store, and it never held a row. Blocks."""
+    root = config.node.data_dir
+    if protection_note.find(env.disk, root):
+        return False
+    try:
+        member = _sole_member(env.disk, Paths(root), config.node.id)
+        return member is not None and _never_held_a_row(*member)
+    except (Corrupt, FileNotFoundError):  # the starting node repairs or reports its own files
+        return False
+
+
+def conflict_remedy(config: Config, sides: list[list[str]]) -> str:
+    """The commands with which an operator keeps one side. Each is a list of timelines, the newest last."""
+    where = ["--repo", config.backup.protect]
+    if config.backup.encryption_key_file:
+        where += ["--encryption-key-file", config.backup.encryption_key_file]
+    choices = []
+    for kept in sides:
+        others = [timeline for side in sides if side != kept for timeline in side]
+        choices.append(f"to keep {kept[-1]}: {admin_command('timeline-retire', *others, *where)}")
+    return "; ".join(choices)
 
 
 def set_aside(env: Env, root: str) -> None:
@@ -85,6 +132,11 @@ def set_aside(env: Env, root: str) -> None:
     with contextlib.ExitStack() as stack:
         stack.callback(env.disk.lock(Paths(root).lock))
         swap.set_aside(env.disk, Paths(root), "restore", env.clock.wall_ns())
+
+
+def _first_start(env: Env, config: Config) -> Action:
+    """FORM if the repository is missing or empty, RESTORE if it is only claimed, and otherwise WAIT."""
+    return check_repository(env, config, Decision(Action.FORM, "", ""), bootstrap=True).action
 
 
 def _sole_member(disk: Disk, paths: Paths, node_id: str) -> tuple[Manifest, Catalog] | None:
@@ -137,28 +189,130 @@ def _last_write(own: Catalog) -> LogPoint:
     return start
 
 
-def _is_outdated(history: History, own: Catalog, archive: Catalog) -> bool:
-    latest = lineage_of(archive, Target(TargetKind.LATEST, "latest"))
-    if latest.history == history or not latest.history.descends_from(history):
-        return False
-    shared, *descendants = stretches(latest.history)[len(history.records) - 1 :]
-    written = _last_write(own)
-    # Every start and every clean stop logs an entry, so the end of the log is when the directory last ran.
-    times = (own.scan(segment, bodies=False).last_time_ns for segment in own.newest_first(history.timeline))
-    if written.index > shared.fork_index or latest.made_ns < next(filter(None, times), 0):
-        return False
-    # A copy of this directory has the same timeline, and may have archived other entries at these indexes.
-    segment = archive.last_to_begin(history.timeline, written.index)
-    ends = [one.end for one in archive.headers(segment)] if segment is not None else []
-    if ends and ends[-1].index >= written.index and written not in ends:
-        return False
-    return any(_may_have_writes(archive, stretch) for stretch in descendants) or has_writes(
-        archive, history.timeline, after_index=written.index, until_index=shared.fork_index
+def _compare_in_cluster(
+    config: Config, manifest: Manifest, own: Catalog, archive: Catalog, rivals: set[str]
+) -> Leftover:
+    history = manifest.history
+    others = {*archive.histories, *archive.timelines} - {history.timeline}
+    if not rivals and _never_held_a_row(manifest, own):
+        is_behind = others or has_writes(archive, history.timeline, after_index=_last_write(own).index)
+        return Leftover.EMPTY if is_behind else Leftover.KEPT
+    if not others:
+        return Leftover.KEPT
+    try:
+        latest = lineage_of(archive, Target(TargetKind.LATEST, "latest")).history
+    except WrongHistory as error:
+        if not isinstance(timelines := error.detail.get("timelines"), list):
+            raise
+        _log_conflict(config, error.message, [[timeline] for timeline in timelines])
+        return Leftover.KEPT
+    if history.timeline in archive.retired and latest.timeline not in archive.retired:
+        return Leftover.OUTDATED
+    split = _Split.of(history, latest)
+    if not _is_left_behind(split, archive):
+        return Leftover.KEPT
+    if _has_run_beside_a_rival(split, own, archive, rivals):
+        cause = "it ran while another instance used the repository"
+    elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive):
+        return Leftover.OUTDATED
+    else:
+        cause = "latest does not continue its state"
+    theirs = [str(fork.timeline) for fork in split.theirs] or [str(latest.timeline)]
+    _log_conflict(config, cause, [[str(history.timeline)], theirs])
+    return Leftover.KEPT
+
+
+def _log_conflict(config: Config, cause: str, sides: list[list[str]]) -> None:
+    log.error(
+        "%s conflicts with %s, and starts as it is: %s; %s",
+        config.node.data_dir,
+        config.backup.protect,
+        cause,
+        conflict_remedy(config, sides),
     )
 
 
-def _may_have_writes(archive: Catalog, stretch: Stretch) -> bool:
-    """Log that has expired counts, because its writes are in the backups."""
-    starts, base = archive.first_indexes(stretch.timeline), stretch.base.index
-    has_expired = starts[0] > base + 1 if starts else base < stretch.fork_index < NO_FORK
-    return has_expired or has_writes(archive, stretch.timeline, until_index=stretch.fork_index)
+class _Split(NamedTuple):
+    """Where the directory's `history` and that of `latest` part: their last `common` timeline, and the forks
+    of each after it."""
+
+    history: History
+    common: Timeline
+    ours: tuple[HistoryRecord, ...]
+    theirs: tuple[HistoryRecord, ...]
+
+    @classmethod
+    def of(cls, history: History, latest: History) -> _Split:
+        count = len(set(history.records) & set(latest.records))
+        if not count:
+            raise WrongHistory(f"timelines {history.timeline} and {latest.timeline} have no common ancestor")
+        common = history.records[count - 1].timeline
+        return cls(history, common, history.records[count:], latest.records[count:])
+
+
+def _is_left_behind(split: _Split, archive: Catalog) -> bool:
+    """An operator's restore to a chosen point is not, until the repository has learned of it."""
+    if any(not fork.follows_latest and fork.timeline not in archive.histories for fork in split.ours):
+        return False
+    if split.theirs:
+        return True
+    return bool(split.ours) and has_writes(archive, split.common, after_index=split.ours[0].fork_index)
+
+
+def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
+    """A rival that an operator has retired no longer counts, unless `latest` continues it."""
+    live = {*archive.histories} - {*archive.retired} | {fork.timeline for fork in split.theirs}
+    if not rivals.isdisjoint(map(str, live)):
+        return True
+    if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
+        return False
+    # Release 0.4 recorded no rivals. But each start and clean stop logs an entry, which the fork then lacks.
+    return _last_index(own, split.common) > split.theirs[0].fork_index
+
+
+def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
+    """Whether `latest` has every client write of the directory."""
+    written = _last_write(own)
+    kept_index = split.theirs[0].fork_index if split.theirs else _last_index(archive, split.common)
+    if not all(fork.follows_latest for fork in split.ours):
+        return False
+    if _is_contradicted(archive, split.history.timeline, written):
+        return False
+    timelines = [split.common, *(fork.timeline for fork in split.ours)]
+    starts = [kept_index, *(fork.base_index for fork in split.ours)]
+    ends = [*(fork.fork_index for fork in split.ours), written.index]
+    return not any(_may_have_writes(archive, *span) for span in zip(timelines, starts, ends, strict=True))
+
+
+def _was_undone(split: _Split, own: Catalog, archive: Catalog) -> bool:
+    """Whether the directory has uploaded all its writes, and an operator then chose a state without them."""
+    if not split.theirs or split.theirs[0].follows_latest or split.theirs[0].reason == _UNMARKED_LATEST:
+        return False
+    timeline = split.history.timeline
+    written = _last_write(own)
+    is_uploaded = written.index <= max(split.history.base.index, _last_index(archive, timeline))
+    return is_uploaded and not _is_contradicted(archive, timeline, written)
+
+
+def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> bool:
+    """A copy of the directory has the same timeline, and may have archived other entries at its indexes."""
+    segment = archive.last_to_begin(timeline, point.index)
+    ends = [one.end for one in archive.headers(segment)] if segment is not None else []
+    return bool(ends) and ends[-1].index >= point.index and point not in ends
+
+
+def _may_have_writes(archive: Catalog, timeline: Timeline, after_index: int, until_index: int) -> bool:
+    """Entries that the repository lacks may be writes."""
+    if until_index <= after_index:
+        return False
+    if (
+        archive.last_to_begin(timeline, after_index + 1) is None
+        or _last_index(archive, timeline) < until_index
+    ):
+        return True
+    return has_writes(archive, timeline, after_index=after_index, until_index=until_index)
+
+
+def _last_index(catalog: Catalog, timeline: Timeline) -> int:
+    segment = catalog.last_to_begin(timeline)
+    return catalog.scan(segment, bodies=False).last.index if segment is not None else 0

@@ -7,24 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from neumann.archive.targets import LATEST
 from neumann.backup.access import opened_in
 from neumann.config import Config, NodeConfig
-from neumann.embedded import leftover
+from neumann.embedded import leftover, protection_note
 from neumann.embedded.closing import require_last_upload
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.owner import check_links, give_to_owner
 from neumann.errors import DiskFull, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.node.node import Node
-from neumann.remedy import admin_command
 
 log = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
 
 class Process(Protocol):
@@ -52,8 +52,8 @@ class Process(Protocol):
 
 async def run(process: Process, config: Config, *, restore_if_missing: bool, may_compare: bool) -> None:
     """Raises the error of `open` before the store is served, and that of the last `close` afterwards."""
-    if restore_if_missing and may_compare:
-        await unless_stopped(process.stop, _replace_leftover(process, config))
+    if restore_if_missing or config.backup.restore_if_missing:
+        await unless_stopped(process.stop, _replace_leftover(process, config, may_compare))
     if await _run_node(process, config):
         return
     if not restore_if_missing:
@@ -84,6 +84,8 @@ async def _run_node(process: Process, config: Config) -> bool:
             node.host.refuse_member_of_cluster()
             await node.barrier()
             await node.host.running_replica().expiry.catch_up()
+        if config.backup.protect:
+            await _on_files(process, lambda env: protection_note.write(env.disk, config.node.data_dir))
         await process.serve()
         # Retries would block the remaining applications, whose credentials may work.
         check_last_upload = require_last_upload(node, retries=not process.has_successor)
@@ -91,28 +93,43 @@ async def _run_node(process: Process, config: Config) -> bool:
     return True
 
 
-async def _replace_leftover(process: Process, config: Config) -> None:
-    root = config.node.data_dir
+async def _on_files(process: Process, work: Callable[[Env], _T]) -> _T:
+    """Each call has its own thread, because one that was cancelled may still be blocked."""
     thread = process.io_thread("leftover")
+    result = await thread.run(partial(work, process.file_env()))
+    thread.close()
+    return result
+
+
+async def _replace_leftover(process: Process, config: Config, may_compare: bool) -> None:
+    root = config.node.data_dir
+    is_exempt = not may_compare or config.node.others
+    if is_exempt and not await _on_files(process, partial(leftover.is_placeholder, config=config)):
+        return
     try:
         async with asyncio.timeout(leftover.COMPARE_S):
-            state = await thread.run(partial(leftover.compare, process.file_env(), config))
+            state = await _on_files(process, partial(leftover.compare, config=config))
     except TimeoutError:
-        log.warning("%s is not replaced: %s did not respond in time", root, config.backup.protect)
+        await _on_files(
+            process, partial(leftover.keep_uncompared, config=config, cause="no response in time")
+        )
         return
+    if state is not leftover.Leftover.KEPT and config.node.others:
+        raise RefusedByState(
+            f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
+            remedy=f"stop what has opened it without peers, delete {root}, and open the store again",
+        )
     if state is leftover.Leftover.EMPTY:
-        await thread.run(partial(leftover.set_aside, process.file_env(), root))
-        await thread.run(partial(_restore, process.file_env(), config))
+        await _on_files(process, partial(leftover.set_aside, root=root))
+        await _on_files(process, partial(_restore, config=config))
     elif state is leftover.Leftover.OUTDATED:
+        why = "outdated, and its state moves to aside/"
         try:
-            await thread.run(
-                partial(_restore, process.file_env(), config, "outdated, and its state moves to aside/")
-            )
+            await _on_files(process, partial(_restore, config=config, why=why))
         except (DiskFull, InUse):
             raise
         except NeumannError as error:
             log.error("%s is outdated, but is not replaced, because the restore failed: %s", root, error)
-    thread.close()
 
 
 def _restore_latest(env: Env, config: Config) -> None:
@@ -122,7 +139,13 @@ def _restore_latest(env: Env, config: Config) -> None:
     from neumann.restore.plan import Request
 
     root = config.node.data_dir
-    request = Request.of(LATEST, Config(node=NodeConfig(id=config.node.id, data_dir=root)))
+    # The snapshots of an outdated directory would add its own timeline to the candidates for `latest`.
+    request = Request.of(
+        LATEST,
+        Config(node=NodeConfig(id=config.node.id, data_dir=root)),
+        is_automatic=True,
+        repository_alone=True,
+    )
     has_owners = isinstance(env.disk, RealDisk)
     with opened_in(env, config.backup.protect, config.backup.encryption_key_file) as repository:
         if has_owners:
@@ -141,14 +164,8 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
         _restore_latest(env, config)
     except WrongHistory as error:
         if isinstance(timelines := error.detail.get("timelines"), list):
-            where = ["--repo", backup.protect]
-            if backup.encryption_key_file:
-                where += ["--encryption-key-file", backup.encryption_key_file]
-            error.remedy = "two instances have written to this repository; " + "; ".join(
-                f"to keep {kept}: "
-                + admin_command("timeline-retire", *(other for other in timelines if other != kept), *where)
-                for kept in timelines
-            )
+            choices = leftover.conflict_remedy(config, [[timeline] for timeline in timelines])
+            error.remedy = f"two instances have written to this repository; {choices}"
         raise
     except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
         error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"

@@ -26,6 +26,7 @@ from neumann.format import rpc
 from neumann.format.names import Paths
 from neumann.node.startup import look
 from neumann.restore.adopt import read_identity
+from neumann.runtime import file_env
 from neumann.server import access
 from neumann.server.listener import check_bindable
 
@@ -86,4 +87,4 @@ def _check_member(config: Config) -> None:
 async def _check_repository(config: Config) -> None:
     with contextlib.suppress(TimeoutError):  # an outage does not prevent a start
         async with asyncio.timeout(leftover.COMPARE_S):
-            await RealIoThread("leftover").run(partial(leftover.compare, config))
+            await RealIoThread("leftover").run(partial(leftover.compare, file_env(), config))

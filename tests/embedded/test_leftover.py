@@ -1,8 +1,11 @@
 """`restore_if_missing` with a directory that is left from an earlier run."""
 
+import contextlib
 import os
 import shutil
 import signal
+import subprocess
+import sys
 
 import pytest
 
@@ -11,7 +14,10 @@ import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.embedded.leftover import Leftover, compare, set_aside
 from neumann.embedded.options import config_of
-from neumann.errors import WrongHistory, WrongKey
+from neumann.env.disk import RealDisk
+from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
+from neumann.format.names import Paths
+from neumann.restore.adopt import read_identity
 from neumann.runtime import file_env
 from tests.embedded.test_protect import keys
 from tests.support.apps import cluster_settings, node_pid, until
@@ -27,6 +33,26 @@ def run(name, *rows, **settings):
         for key in rows:
             db.put("t", key, 1)
         return keys(db)
+
+
+@contextlib.contextmanager
+def in_conflict(name):
+    """Open a store whose `close` may report that `latest` lacks its writes."""
+    db = start(name)
+    try:
+        yield db
+    finally:
+        with contextlib.suppress(Unavailable):
+            db.close()
+
+
+def retire(timeline):
+    command = [f"{os.path.dirname(sys.executable)}/neumann-admin", "timeline-retire", timeline]
+    subprocess.run([*command, "--repo", os.path.abspath("repo")], check=True)
+
+
+def timeline_of(name):
+    return str(read_identity(RealDisk(), Paths(os.path.abspath(name))).timeline)
 
 
 def write_locally(name, *rows):
@@ -79,11 +105,13 @@ def test_an_outdated_directory_is_set_aside_and_restored():
     assert decision("crashed") is Leftover.OUTDATED
 
 
-def test_a_directory_with_a_write_that_the_repository_lacks_is_kept():
+def test_a_directory_with_a_write_that_the_repository_lacks_is_kept(caplog):
     forget_b()
     write_locally("A", "local")
     run("C", "c")
-    assert run("A") == ["a", "local"]
+    with in_conflict("A") as db:
+        assert any(one.levelname == "ERROR" and timeline_of("C") in one.message for one in caplog.records)
+        assert keys(db) == ["a", "local"]
     assert not os.path.exists("A/aside")
 
 
@@ -92,24 +120,81 @@ def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes(
     assert decision("blank") is Leftover.KEPT
 
 
-def test_a_directory_that_ran_after_the_other_timeline_was_created_is_kept():
-    write_locally("A")
-    assert decision("A") is Leftover.KEPT
+def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
+    with neumann.sync.open("A", shared=True) as script:
+        assert run("A") == ["a", "b"]
+        with pytest.raises(WrongHistory):
+            keys(script)
 
 
 def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
-    with start("B") as db:
+    with in_conflict("B") as db:
         run("stray", "stray")
         pid = node_pid("B")
         os.kill(pid, signal.SIGKILL)
         until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
         assert keys(db) == ["a", "b"]
     assert decision("B") is Leftover.KEPT
+    copy("repo", "undecided")
+    retire(timeline_of("B"))
+    assert decision("B") is Leftover.OUTDATED
 
-
-def test_a_directory_is_kept_if_the_newer_timeline_has_no_writes():
-    assert run("reader") == ["a", "b"]
+    shutil.rmtree("repo")
+    os.rename("undecided", "repo")
+    retire(timeline_of("stray"))
     assert decision("B") is Leftover.KEPT
+    assert run("successor") == ["a", "b"]
+    assert decision("B") is Leftover.OUTDATED
+
+
+def test_an_ancestor_and_a_sibling_are_replaced_after_a_run_without_writes():
+    neumann.Repository("repo").restore("sibling", until="latest")
+    assert decision("sibling") is Leftover.KEPT
+    assert run("reader") == ["a", "b"]
+    assert decision("B") is decision("sibling") is Leftover.OUTDATED
+    write_locally("sibling", "local")
+    assert decision("sibling") is Leftover.KEPT
+
+
+def test_a_restored_directory_that_never_ran_is_replaced_if_its_parent_has_continued():
+    neumann.Repository("repo").restore("child", until="latest")
+    run("B", "later")
+    assert run("child") == ["a", "b", "later"]
+
+
+def test_a_restore_to_an_earlier_time_elsewhere_undoes_only_uploaded_writes():
+    neumann.Repository("repo").restore("C", until_index=1)
+    assert run("C", "c") == ["c"]
+    assert run("B") == ["c"]
+    write_locally("A", "local")
+    assert decision("A") is Leftover.KEPT
+
+
+@pytest.mark.parametrize("settings", [{"shared": True}, {"value_bytes_max": "4 MiB", "shared": True}])
+def test_an_early_reader_does_not_prevent_the_restore(settings):
+    with neumann.sync.open("new", **settings) as reader:
+        assert keys(reader) == []
+        assert run("new") == ["a", "b"]
+
+
+def test_an_early_reader_with_the_same_protect_does_not_prevent_the_restore():
+    write_locally("new")
+    with neumann.sync.open("new", protect="repo"):
+        assert run("new") == ["a", "b"]
+
+
+def test_the_store_of_an_early_reader_is_not_served_during_an_outage():
+    write_locally("new")
+    open("unreadable", "w").close()
+    with pytest.raises(Unavailable):
+        start("new", protect="unreadable")
+
+
+def test_the_store_of_an_early_reader_does_not_become_a_cluster():
+    with neumann.sync.open("new", node_id="a"):
+        pass
+    with pytest.raises(RefusedByState):
+        start("new", **cluster_settings("a", "b")["a"])
 
 
 def test_a_directory_that_was_just_restored_to_an_earlier_time_is_kept():
