@@ -13,7 +13,7 @@ from typing import NamedTuple
 from neumann.archive import timelines
 from neumann.archive.catalog import NO_END, Catalog
 from neumann.archive.contradiction import contradiction
-from neumann.archive.targets import parse_time
+from neumann.archive.targets import LATEST, parse_time
 from neumann.backup.check_records import Check, read_checks, verified
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.losses import Losses, read_losses
@@ -23,6 +23,7 @@ from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
+from neumann.remedy import admin_command
 
 FOREVER_NS = 1 << 64
 
@@ -62,7 +63,7 @@ def take(
     if not by_timeline:
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
     known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
-    own = known.get(running) or (list(known.values()) or list(by_timeline))[-1]
+    own = known.get(running) or _latest(catalog) or (list(known.values()) or list(by_timeline))[-1]
     foreign = {
         backup.id: error
         for backup in backups
@@ -80,6 +81,7 @@ def take(
             _backup_items(repository, backups, checks, losses, own, foreign),
             _segment_items(catalog, losses),
             next((str(error) for error in corrupt), retired),
+            _conflict(catalog, own),
         ),
         foreign,
     )
@@ -110,6 +112,26 @@ def state_ns(backup: Backup) -> int:
         return 0
     newest = manifest.history.records[-1]
     return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
+
+
+def _latest(catalog: Catalog) -> Timeline | None:
+    """The timeline that `latest` means, or None if only an operator can decide."""
+    try:
+        return timelines.lineage_of(catalog, LATEST).timeline
+    except WrongHistory:
+        return None
+
+
+def _conflict(catalog: Catalog, own: Timeline) -> str:
+    """Why an operator must choose a timeline before anything expires, or "". If no fork is marked, no restore
+    has promised to keep every write, and the policy lets a rival age."""
+    others = timelines.competitors(catalog, own)
+    if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
+        return ""
+    return (
+        f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
+        f"other lacks. To keep only {own}: {admin_command('timeline-retire', *others)}"
+    )
 
 
 def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:
