@@ -21,8 +21,8 @@ from neumann.backup.check_records import remove_checks
 from neumann.backup.extent import forget_log
 from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.inventory import Inventory
-from neumann.backup.policy import DAY_NS, Keep, RetentionPlan
-from neumann.backup.repository import BEGUN, MARKED, PIN, RepositoryFiles
+from neumann.backup.policy import DAY_NS, Contents, Keep, RetentionPlan
+from neumann.backup.repository import BEGUN, LOG, MARKED, PIN, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.times import NS_PER_S, time_text
@@ -137,6 +137,7 @@ def _execute(
         going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
         forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
+        _remove_probe_caches(repository, again.contents, set(going))
         files, done = [path for path in going if path not in backups], 0
         batches = [[path] for path in going if path in backups]
         batches += [files[start : start + _BATCH] for start in range(0, len(files), _BATCH)]
@@ -155,6 +156,14 @@ def _execute(
     for name in prepared.old_records:
         repository.remove_record(MARKED, name)
     return going
+
+
+def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going: set[str]) -> None:
+    """Each timeline leaves a cache (protection/probe.py), which is deleted with the last of its log."""
+    expiring = {segment.timeline for segment in contents.segments if segment.name in going}
+    staying = {segment.timeline for segment in contents.segments if segment.name not in going}
+    for timeline in sorted(expiring - staying):
+        repository.remove_record(LOG, f"seals-{timeline}")
 
 
 def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from neumann.archive.targets import LATEST
 from neumann.backup.expire import expire
 from neumann.backup.policy import Keep
-from neumann.backup.repository import PIN
+from neumann.backup.repository import LOG, PIN
 from neumann.backup.retire import retire
 from neumann.backup.verify import Scope, verify
 from neumann.env.disk import RealDisk
@@ -172,3 +172,13 @@ def test_both_sides_of_a_conflict_stay_until_a_retirement(job, running):
     for record in stopped.manifest.history.records[running == "parent" :]:
         retire(repository, str(record.timeline), 0)
     assert deleted()
+
+
+def test_the_cache_of_a_timeline_expires_with_its_log(job):
+    caches = []
+    for _ in range(2):
+        runs(job, 1)
+        caches.append(f"seals-{job.cluster.manifest.history.timeline}")
+        job.repository().write_record(LOG, caches[-1], {"files": {}})
+    thin(job, 7)
+    assert set(caches) & set(job.repository().record_names(LOG)) == {caches[-1]}
