@@ -1,0 +1,101 @@
+"""A directory remembers that it is shared and protected, whatever opens it next."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.contrib import django
+from neumann.errors import ConfigError
+from tests.embedded.test_in_process import run
+from tests.embedded.test_protect import keys
+
+
+@pytest.fixture(autouse=True)
+def in_a_new_directory(tmp_path, monkeypatch, no_node_process_is_left):
+    monkeypatch.chdir(tmp_path)
+    yield
+    while django._stores:
+        django._stores.popitem()[1].close()
+
+
+def archived_keys(table="t"):
+    with neumann.Repository("repo").open_at("latest") as past:
+        return [row.key for row in past.scan(table)]
+
+
+def test_the_application_starts_while_a_script_has_its_store_open():
+    neumann.sync.open("data", shared=True).close()
+    with neumann.sync.open("data") as script:
+        script.put("t", "before", 1)
+        with neumann.sync.open("data", protect="repo") as db:
+            script.put("t", "during", 1)
+            assert keys(db) == ["before", "during"]
+        script.put("t", "later", 1)
+    assert archived_keys() == ["before", "during", "later"]
+    assert isinstance(neumann.open("data", shared=False), neumann.EmbeddedStore)
+
+
+def test_each_open_without_protect_warns_once_until_protection_is_ended(caplog):
+    def warnings_of(key, **settings):
+        caplog.clear()
+        with neumann.sync.open("data", **settings) as db:
+            db.put("t", key, 1)
+        return [record.message for record in caplog.records if record.levelname == "WARNING"]
+
+    with neumann.sync.open("data", protect="repo") as db:
+        db.wait_protected()
+        assert not any(".protected" in text for text in warnings_of("attached"))
+    (warning,) = warnings_of("script")
+    assert warnings_of("in process", shared=False) == [warning]
+    assert archived_keys() == ["attached"]
+
+    environment = {**os.environ, "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+    with neumann.sync.open("data"):
+        for command in re.findall("`(.*?)`", warning):
+            subprocess.run(command, shell=True, check=True, env=environment, stdin=subprocess.DEVNULL)
+    assert warnings_of("ended") == []
+
+
+def test_a_cache_does_not_end_the_protection_of_a_running_store():
+    with neumann.sync.open("data", protect="repo") as db:
+        with pytest.raises(ConfigError):
+            django.NeumannCache("data", {"OPTIONS": {"value_bytes_max": "4 MiB"}}).get("page")
+        assert db.status().protection is not None
+
+
+def test_the_caches_of_one_directory_pool_their_options(tmp_path):
+    code = """
+from django.conf import settings
+from django.core.cache import caches
+backend = {"BACKEND": "neumann.contrib.django.NeumannCache", "LOCATION": "data"}
+settings.configure(CACHES={
+    "default": {**backend, "OPTIONS": {"table": "sessions", "protect": "repo"}},
+    "pages": {**backend, "OPTIONS": {"table": "pages", "value_bytes_max": "4 MiB"}},
+})
+caches["default"].set("ann", 1)
+caches["pages"].set("home", bytes(2 << 20))
+caches["default"].set("bob", 1)
+"""
+    run(code, cwd=tmp_path)
+    assert len(archived_keys("sessions")) == 2
+
+
+def test_a_cache_that_opened_the_directory_first_follows_the_restore(tmp_path):
+    with neumann.sync.open("data", protect="repo") as db:
+        db.put("django_cache", ":1:visits", 7)
+    shutil.rmtree("data")
+    code = """
+import neumann.sync
+from neumann.contrib.django import NeumannCache
+cache = NeumannCache("data", {})
+print(cache.get("visits"))
+with neumann.sync.open("data", protect="repo", restore_if_missing=True):
+    print(cache.get("visits"), cache.incr("visits"))
+"""
+    assert run(code, cwd=tmp_path).stdout.split() == ["None", "7", "8"]
