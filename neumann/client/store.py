@@ -68,7 +68,8 @@ class Store(Transactional, Queues):
 
     async def wait_protected(self, timeout_s: float = 60.0) -> None:
         """Wait until every write that was acknowledged before this call, to any client, is in the repository
-        of `protect`, or has been archived by `archive_command`.
+        of `protect`, or has been archived by `archive_command`. With `protect`, a restore of `latest` has
+        them then.
 
         Raises Unavailable with the cause after `timeout_s`; the upload continues. Raises RefusedByState if
         nothing protects the store, or if its node is older than release 0.4.0."""

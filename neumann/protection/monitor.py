@@ -184,8 +184,8 @@ class Monitor:
         listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
         lost = (name not in listed or listed[name] < size for name, size in expected.items())
         if findings.has_changed_part or any(lost):
-            stream.distrust_parts()
             self.lost_through = stream.index
+            stream.distrust_parts()
             stream.is_attached = False
         elif is_idle and listed != expected:
             stream.is_attached = False  # another writer: attaching tells whether it has the same log
