@@ -1,7 +1,7 @@
 """A cache of what the headers of log files say, so that commands read only the newer files.
 
 A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
-size. A file that was uploaded late is therefore always read. Each backup adds the ends of earlier timelines,
+size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
 and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
 result. A restore reads the files that it replays, and a full verification reads all.
 
@@ -26,8 +26,6 @@ from neumann.wal.segment_file import End, RestorePoint, Seal, SegmentScan
 _NAME = "headers"
 _PACKED_BYTES_MAX = 23 * 1024 * 1024
 """A record may have 32 MiB, with base64. That is enough for the newest 200,000 segments."""
-_END_SEGMENTS = 2
-"""A restore reads the clocks in this many markers at the end of a timeline."""
 
 
 def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
@@ -61,25 +59,11 @@ def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) ->
     catalog = catalog or open_log(repository)
     for segment in catalog.files:
         catalog.scan(segment, bodies=False)
-    _write(repository, catalog)
+    remember_read(repository, catalog)
 
 
-def remember_ends(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> None:
-    """Write down how the other timelines end, from their last client write on. Every restore asks for that,
-    and a store without a volume has a timeline for each run."""
-    others = [timeline for timeline in catalog.timelines if timeline != own]
-    for timeline in others:
-        entries = 0
-        for count, segment in enumerate(catalog.newest_first(timeline), 1):
-            entries += catalog.scan(segment, bodies=False).entries
-            if entries and count >= _END_SEGMENTS:
-                break
-    if others:
-        _write(repository, catalog)
-
-
-def _write(repository: RepositoryFiles, catalog: Catalog) -> None:
-    """Parts have a field of their own, which earlier releases ignore."""
+def remember_read(repository: RepositoryFiles, catalog: Catalog) -> None:
+    """Write down what the catalog knows by now. Parts have their own field, which earlier releases ignore."""
     segments = bytearray()
     parts = bytearray()
     packer = msgpack.Packer()

@@ -7,6 +7,7 @@ records, where the names of backups are.
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -14,16 +15,18 @@ from typing import Any
 from neumann.archive import backups_only
 from neumann.archive.catalog import restore_points
 from neumann.archive.targets import Target, TargetKind
-from neumann.backup.header_cache import known_files, open_log
+from neumann.backup.header_cache import known_files, open_log, remember_read
 from neumann.backup.repository import BACKUP, Backup, RepositoryFiles
 from neumann.config import Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import absolute_path
 from neumann.env.scratch import scratch_directory
-from neumann.errors import BadInput, Corrupt
+from neumann.errors import BadInput, Corrupt, NeumannError
 from neumann.format import names
 from neumann.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_end, check_rows
 from neumann.restore.plan import Plan, Request, check_repository_alone, plan_restore
+
+_log = logging.getLogger("neumann.restore")
 
 
 @contextlib.contextmanager
@@ -38,7 +41,8 @@ def planned(
     """Plan a restore, for use in a `with` block. Changes nothing. `repository` becomes `request.repo`.
 
     A dry run must also work on a machine that has only the repository. A restore of `latest` next to a
-    running `cluster` must reach all that the cluster has archived.
+    running `cluster` must reach all that the cluster has archived. After an automatic restore, the end of the
+    block renews the repository's header cache.
     """
     requested = request.target
     request = _resolve_backup(repository, replace(request, running=request.running or cluster.timeline))
@@ -56,6 +60,17 @@ def planned(
             if cluster.archived is not None and cluster.is_running:
                 _compare(plan, cluster.archived)
         yield plan
+        if request.is_automatic and repository is not None and len(plan.catalog.timelines) > 1:
+            _renew_cache(repository, plan)
+
+
+def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
+    """The restore has read the end of every timeline, as the node and the next restore will. A short run may
+    never get as far as the expiry that would record them."""
+    try:
+        remember_read(repository, plan.catalog)
+    except (NeumannError, OSError) as error:
+        _log.warning("the next restore from %s will be slower: %s", repository.location, error)
 
 
 @contextlib.contextmanager

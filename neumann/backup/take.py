@@ -10,10 +10,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
 
-from neumann.archive.catalog import Catalog
 from neumann.backup import admission, upload
 from neumann.backup.extent import note_log
-from neumann.backup.header_cache import open_log, remember_ends
+from neumann.backup.header_cache import open_log
 from neumann.backup.repository import BACKUP, CLUSTER, RepositoryFiles
 from neumann.config import Config, hide
 from neumann.env.files import read_file
@@ -110,10 +109,8 @@ def take_backup(
     repository.write_record(BACKUP, snapshot_id, record)
     _describe_cluster(repository, {**info, "rows": count.rows}, config)
     archived = _flush_archive(cluster, manifest)
-    catalog = open_log(repository)
-    has_log = archived and _check_log_reaches(catalog, manifest)
+    has_log = archived and _check_log_reaches(repository, manifest)
     note_log(repository)
-    remember_ends(repository, catalog, manifest.history.timeline)
     seconds = round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3)
     sizes = copied.moved_bytes, copied.bytes
     return BackupResult(snapshot_id, name, manifest.time_ns, *count, *sizes, archived, has_log, seconds)
@@ -164,8 +161,9 @@ def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:
         raise
 
 
-def _check_log_reaches(catalog: Catalog, manifest: Manifest) -> bool:
+def _check_log_reaches(repository: RepositoryFiles, manifest: Manifest) -> bool:
     """False if the repository has no log at all. ArchiveGap if its log ends before the backup."""
+    catalog = open_log(repository)
     if catalog.is_empty:
         return False
     newest = catalog.last_to_begin(manifest.history.timeline)
