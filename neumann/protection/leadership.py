@@ -68,6 +68,7 @@ class Leadership:
         self._steps: list[tuple[str, str]] = []
         """What remains to do after a backup: (step, backup id)."""
         self._last_step = ""
+        self._has_expired = False
         self._verified: tuple[str, float] | None = None
         """The last backup that this leader took and verified, and when it started, on the elapsed clock."""
         self._backup_started_s = 0.0
@@ -159,6 +160,13 @@ class Leadership:
                 if view.fault or not (is_busy or self._corruption(view)):
                     return
             await asyncio.sleep(POLL_S / 5)
+
+    def needs_overtime(self) -> bool:
+        """Whether only the first backup of an automatically restored store, its check or expiry is left. Each
+        run of a job without a volume starts these again, so it might never finish them."""
+        is_unfinished = bool(self._last_step) and not self._has_expired
+        is_uploaded = self.stream.index >= self.replica.applier.lag.last_write_index
+        return self._history.records[-1].is_automatic and is_unfinished and is_uploaded
 
     async def finish(self, through: int) -> None:
         """Upload the log through this index, after `cancel`."""
@@ -400,6 +408,7 @@ class Leadership:
         interval_ns = round(self._node.config.backup.backup_every * 1e9) or DAY_NS
         expiry = await self._submit(jobs.Expire(keep, str(self._history.timeline), interval_ns))
         self._steps.clear()
+        self._has_expired = True
         self._is_listing_due = self.replica.archiving.archiver.status.files_total > jobs.LARGE_FILES
         if expiry.held:
             _log.warning("expire: suspended: %s", expiry.held)

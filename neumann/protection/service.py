@@ -178,6 +178,10 @@ class Protection:
         if (leadership := self._current()) is not None:
             await leadership.flush()
 
+    def needs_overtime(self) -> bool:
+        leadership = self._current()
+        return self._retries_last_upload and leadership is not None and leadership.needs_overtime()
+
     async def finish(self, replica: Context, through: int) -> None:
         assert isinstance(replica, Replica)
         await self._end_leadership()

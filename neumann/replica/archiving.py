@@ -3,6 +3,7 @@
 A clean shutdown archives the committed tail in two steps, within `SHUTDOWN_S` in all. `flush` runs while the
 node still leads, and seals the open segment. `finish` runs when the node acknowledges nothing more. It covers
 writes that arrived in between, and nodes that stop together, where no quorum is left to commit a seal.
+An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
 
 The other functions here let a leader fetch segments that its own log lacks from other members.
 """
@@ -42,6 +43,8 @@ _GATE_INTERVAL_NS = 100_000_000
 _FIND_TIMEOUT_S = 5.0
 SHUTDOWN_S = 8.0
 """Container runtimes kill a process 10 s after SIGTERM."""
+OVERTIME_S = 20.0
+"""A kill during this time loses no write, and the next run repeats the work."""
 _FINISH_S = 2.0
 """The part of SHUTDOWN_S that `flush` leaves to `finish`."""
 _SETTLE_S = 2.0
@@ -81,6 +84,10 @@ class Protector(Protocol):
 
     async def flush(self) -> None:
         """Wait until the repository can restore all that is committed, or until an attempt fails."""
+        ...
+
+    def needs_overtime(self) -> bool:
+        """Whether the log is uploaded, and `flush` still waits for work that no longer run may ever do."""
         ...
 
     async def finish(self, replica: Context, through: int) -> None:
@@ -194,6 +201,11 @@ class LeaderArchiving:
                     await self._seal_and_wait()
                 elif (protector := self._log.protector()) is not None:
                     await protector.flush()
+                return
+        if (protector := self._log.protector()) is not None and protector.needs_overtime():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(protector.flush(), OVERTIME_S)
+            self._deadline_s = asyncio.get_running_loop().time() + _FINISH_S
 
     async def _seal_and_wait(self) -> None:
         if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:
