@@ -159,7 +159,8 @@ def _restore_latest(env: Env, config: Config) -> None:
 def _restore(env: Env, config: Config, why: str = "empty") -> None:
     """Restore `latest`, with remedies that fit an application."""
     backup = config.backup
-    log.warning("%s is %s: restoring the latest state from %s", config.node.data_dir, why, backup.protect)
+    level = logging.INFO if why == "empty" else logging.WARNING  # without a volume, every start is empty
+    log.log(level, "%s is %s: restoring the latest state from %s", config.node.data_dir, why, backup.protect)
     try:
         _restore_latest(env, config)
     except WrongHistory as error:
