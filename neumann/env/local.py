@@ -15,6 +15,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -87,7 +88,13 @@ def listen(data_dir: str, name: str) -> socket.socket:
     with _new_socket() as created, _short_path(data_dir, name) as path:
         remove(data_dir, name)
         created.bind(path)
-        os.chmod(path, 0o600)
+        try:
+            os.chmod(path, 0o600)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EPERM):
+                raise
+            # A Mac's bind mount (virtiofs) has no modes for sockets. The directory alone keeps others out.
+            os.chmod(run_directory(data_dir), 0o700)
         created.listen(_BACKLOG)
     return created
 
