@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -58,6 +59,34 @@ def test_increments_are_atomic_and_keep_the_timeout(cache):
             cache.incr("hits")
             time.sleep(0.02)
     assert cache.get("forever") == 1
+
+
+@pytest.mark.parametrize(
+    "location",
+    [["neumann://h:1"], ("h:1", "g:1"), "h:1", "h:1,g:1", "[::1]:1", "redis://h", "unix:/s", "", None],
+)
+def test_an_address_is_not_taken_for_a_directory(location):
+    with pytest.raises(neumann.errors.ConfigError):
+        django.NeumannCache(location, {})
+
+
+def test_the_cache_follows_the_restore_of_its_cluster(tmp_path, free_ports):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    cache = django.NeumannCache(f"neumann://{address}", {})
+    repository = tmp_path / "repository"
+    repository.mkdir()
+    with neumann.sync.open(tmp_path / "data", listen=address) as db:
+        cache.set("hits", 0, None)
+        db.backup(repository, name="good")
+        cache.set("hits", 100, None)
+    neumann.Repository(repository).restore(tmp_path / "data", until_name="good")
+    with (
+        closing(cache._db),
+        neumann.sync.open(tmp_path / "data", listen=address),
+        ThreadPoolExecutor(16) as threads,
+    ):
+        assert sorted(threads.map(cache.incr, ["hits"] * 16)) == [*range(1, 17)]
+        django._stores.pop(cache._identity).close()
 
 
 def run(program, directory):

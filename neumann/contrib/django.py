@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
@@ -18,7 +20,11 @@ from neumann.env import local
 from neumann.errors import ConditionFailed, ConfigError, WrongHistory
 from neumann.format.command import EXPIRES_S_MAX
 
+log = logging.getLogger(__name__)
+
 _CLUSTER = "neumann://"
+_ADDRESS = re.compile(r"[\w+.-]+://|unix:|[^/]*:\d+\s*(?:[,;/]|$)")
+"""How the LOCATION of other backends begins: with a scheme, or with `host:port`."""
 _PER_CACHE = ("table", "shared", "wait_s", "timeout_s", "row_cache_bytes")
 """The options that do not configure the node."""
 _stores: dict[tuple[str, str], neumann.sync.Store] = {}
@@ -30,16 +36,17 @@ _T = TypeVar("_T")
 def _following_a_restore(
     method: Callable[Concatenate[NeumannCache, _P], _T],
 ) -> Callable[Concatenate[NeumannCache, _P], _T]:
-    """The application's `restore_if_missing` may replace a directory that the cache has opened first."""
+    """A store refuses every call after a restore, and the application cannot reopen that of a cache.
+
+    A directory is restored too, if the cache opens it before the application's `restore_if_missing`."""
 
     @wraps(method)
     def call(cache: NeumannCache, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         db = cache._db
         try:
             return method(cache, *args, **kwargs)
-        except WrongHistory:
-            if cache._location.startswith(_CLUSTER):
-                raise
+        except WrongHistory as error:
+            log.warning("the cache at %s connects again: %s", cache._location, error.message)
         # The old store is not closed, because other threads must get the same error from it.
         if _stores.get(cache._identity) is db:
             _stores.pop(cache._identity, None)
@@ -54,7 +61,8 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: object, params: dict[str, Any]) -> None:
         super().__init__(params)
-        self._location, self._options = str(location), dict(params.get("OPTIONS", {}))
+        self._location = _checked(location)
+        self._options = dict(params.get("OPTIONS", {}))
         self._table = self._options.pop("table", "django_cache")
         self._identity = self._location, repr(sorted(self._options.items()))
 
@@ -135,6 +143,23 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             self._db.batch([neumann.Check(self._table, key, if_absent=True)])
         else:
             self._db.delete(self._table, key, if_revision=if_revision)
+
+
+def _checked(location: object) -> str:
+    """Refuse the address of a server. As a directory, it would give each machine its own sessions."""
+    if isinstance(location, os.PathLike):
+        return os.fsdecode(location)
+    if not isinstance(location, str) or not location.strip():
+        problem = "is empty, or is not a single string or path"
+    elif _ADDRESS.match(location.strip()) and not location.startswith(_CLUSTER):
+        problem = f"is an address without {_CLUSTER}"
+    else:
+        return location
+    raise ConfigError(
+        f"the LOCATION of a NeumannCache in CACHES {problem}",  # not quoted: a URL may contain a password
+        remedy=f'write a cluster as "{_CLUSTER}h1:7878,h2:7878", and a directory as "./NAME"',
+        detail={"key": "LOCATION"},
+    )
 
 
 def _open(directory: str, own: dict[str, Any]) -> neumann.sync.Store:
