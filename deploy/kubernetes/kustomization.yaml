@@ -2,10 +2,10 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: neumann # the addresses in config.toml and the certificates contain it
-resources: [services.yaml, statefulset.yaml, restore.yaml]
+resources: [services.yaml, statefulset.yaml, restore.yaml, offsite.yaml]
 images:
 - {name: neumann, newName: registry.example.com/neumann, newTag: 0.4.0}
 replicas:
 - {name: neumann, count: 3} # run member-add or member-remove before you change it
-configMapGenerator: # a changed file restarts the pods, one at a time
+configMapGenerator: # a changed file takes effect with ./rollout
 - {name: neumann, files: [config.toml]}

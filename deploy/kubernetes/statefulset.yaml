@@ -5,6 +5,9 @@ spec:
   serviceName: neumann
   replicas: 3
   podManagementPolicy: Parallel # a cluster forms only when all peers run
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {partition: 1000} # above all pods, so that only ./rollout restarts them
   selector: {matchLabels: {app: neumann}}
   template:
     metadata: {labels: {app: neumann}}

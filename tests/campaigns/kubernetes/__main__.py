@@ -40,7 +40,7 @@ class Operator:
 
     def start_s3(self):
         host = self.cluster.network.address(world.CLIENTS)
-        url = f"http://{host}:{S3_PORT}"
+        self.s3_url = url = f"http://{host}:{S3_PORT}"
         command = ["setpriv", "--pdeathsig=KILL", BIN / "moto_server", "-H", host, "-p", str(S3_PORT)]
         self.s3 = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
@@ -64,6 +64,9 @@ class Operator:
             print(time.strftime("%T"), line, flush=True)
             if line.startswith("kubectl "):
                 self.cluster.kubectl(*shlex.split(re.sub(r"UNTIL=\S+", f"UNTIL={until}", line))[1:])
+                continue
+            if line.startswith("./rollout"):
+                self.cluster.run_script(line.split())
                 continue
             environ = {"PATH": f"{BIN}:{os.environ['PATH']}"}
             output = subprocess.check_output(["sh", "-ec", line], cwd=self.work, env=environ, text=True)
@@ -116,9 +119,10 @@ class Operator:
 def upgrade_and_scale(operator):
     operator.edit("kustomization.yaml", "newTag: ", "newTag: next-")
     operator.follow("Upgrade")
+    operator.edit("kustomization.yaml", "newTag: next-", "newTag: ")
+    operator.follow("Roll back")
     operator.check(1)
     operator.edit("config.toml", '",\n]', f'",\n{NEW_PEERS}]')
-    operator.edit("kustomization.yaml", "count: 3", "count: 5")
     operator.follow("Scale up")
     operator.check(1, voters=5)
     operator.edit("config.toml", NEW_PEERS, "")
@@ -127,6 +131,28 @@ def upgrade_and_scale(operator):
     operator.check(1)
     operator.follow("One volume is lost")
     operator.check(1)
+
+
+def change_the_token(operator):
+    tokens = operator.work / "secrets/tokens"
+    tokens.unlink()
+    output = subprocess.check_output(
+        [BIN / "neumann-admin", "token-create", "new", "write", "--tokens-file", tokens], text=True
+    )
+    operator.follow("Change tokens, certificates or S3 keys")
+    operator.token = output.split()[1]
+    operator.check(1)
+
+
+def copy_off_site(operator):
+    [profiles] = [block.text for block in blocks(DOCS / "guides/kubernetes.md") if block.language == "ini"]
+    (operator.work / "offsite").mkdir()
+    profiles = profiles.replace("region =", f"endpoint_url = {operator.s3_url}\nregion =")
+    (operator.work / "offsite/aws-config").write_text(profiles)
+    operator.edit("offsite.yaml", "s3://offsite/neumann", f"s3://{BUCKET}/offsite")
+    operator.edit("config.toml", "# copy_every", "copy_every")
+    operator.cluster.until(lambda: operator.status()["protection"]["last_verified"], "a verified backup")
+    operator.follow("Off-site copy")
 
 
 def lose_one_volume_in_a_full_restart(operator):
@@ -167,7 +193,9 @@ def main():
     operator.follow("Install")
     threading.Thread(target=operator.write_forever, daemon=True).start()
     if is_all:
+        copy_off_site(operator)
         upgrade_and_scale(operator)
+        change_the_token(operator)
         lose_one_volume_in_a_full_restart(operator)
     lose_all_volumes(operator)
     if is_all:

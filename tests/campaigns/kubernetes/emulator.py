@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import http.client
 import itertools
+import json
 import os
 import re
 import shlex
@@ -27,7 +28,9 @@ from tests.support.cluster import BIN
 
 DNS_DELAY_S = 2.0
 LIMIT_S = 240.0
-JOB = "restore"
+JOBS = ("restore", "offsite")
+KUBECTL = '() { echo "${*@Q}" >&$REQUESTS; read -r reply; echo "$reply"; }'
+"""A bash function that passes each call to `Kubernetes.run_script`."""
 
 
 class Pod:
@@ -62,11 +65,12 @@ class Kubernetes:
 
     def __init__(self, root, work):
         self.root, self.work = root, work
-        self.network = Network([*(f"neumann-{n}" for n in range(5)), JOB])  # fails outside a world
+        self.network = Network([*(f"neumann-{n}" for n in range(5)), *JOBS])  # fails outside a world
         self.pods, self.secrets, self.objects = {}, {}, {}
         self.replicas, self.job, self._terminating = 0, None, ""
         self._addresses = (f"10.78.0.{n}" for n in itertools.count(10))
         self._resolved = None
+        self._rolled_out = None
         # These mounts are private to the world, so the machine's own /etc and /var/lib do not change.
         for name in ("upper", "work", "neumann"):
             os.mkdir(f"/run/{name}")
@@ -119,7 +123,7 @@ class Kubernetes:
         spec = template["spec"]
         (container,), security = spec["containers"], spec["securityContext"]
         environ = {"PATH": f"{BIN}:/usr/bin:/bin:/usr/sbin", "HOME": "/var/lib/neumann"}
-        for source in container["envFrom"]:
+        for source in container.get("envFrom", ()):
             environ |= self.secrets[source["secretRef"]["name"]]
 
         def expand(text):
@@ -160,19 +164,24 @@ class Kubernetes:
 
     def reconcile(self):
         """One step of a StatefulSet with parallel pod management. True if the rollout is complete."""
-        spec = self.objects["StatefulSet"]["spec"]
+        spec = self._spec
         assert spec["podManagementPolicy"] == "Parallel"
         wanted = [f"neumann-{n}" for n in range(self.replicas)]
         assert not [p.name for p in self.pods.values() if p.process.poll() is not None], "a pod has crashed"
         self.stop([name for name in self.pods if name not in wanted])
+        rolling = spec["updateStrategy"]["rollingUpdate"]  # None with OnDelete
+        updated = wanted[rolling["partition"] :] if rolling else wanted
+        if all(pod.template == spec["template"] for pod in self.pods.values()):
+            self._rolled_out = spec["template"]
         for name in wanted:
             if name not in self.pods:
                 claim = spec["volumeClaimTemplates"][0]["metadata"]["name"]
                 volume = {"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-{name}"}}
-                self.pods[name] = self._start(name, spec["template"], [volume])
+                template = spec["template"] if name in updated else self._rolled_out
+                self.pods[name] = self._start(name, template, [volume])
         self._publish_names()
         for name in reversed(wanted):
-            if self.pods[name].template != spec["template"]:
+            if rolling and name in updated and self.pods[name].template != spec["template"]:
                 self.stop([name])
                 return False
             if not self.pods[name].is_ready():
@@ -188,9 +197,10 @@ class Kubernetes:
     def _apply(self):
         kustomization = yaml.safe_load((self.work / "kustomization.yaml").read_text())
         for file in kustomization["resources"]:
-            self.objects |= {one["kind"]: one for one in yaml.safe_load_all((self.work / file).read_text())}
+            for one in yaml.safe_load_all((self.work / file).read_text()):
+                self.objects[f"{one['kind'].lower()}/{one['metadata']['name']}"] = one
         (generator,), (image,) = kustomization["configMapGenerator"], kustomization["images"]
-        for template in (self.objects["StatefulSet"]["spec"]["template"], self._job_template):
+        for template in (self._spec["template"], *map(self._job_template, JOBS)):
             template["spec"]["containers"][0]["image"] = f"{image['newName']}:{image['newTag']}"
             for volume in template["spec"]["volumes"]:
                 if volume.get("configMap") == {"name": generator["name"]}:
@@ -198,8 +208,40 @@ class Kubernetes:
         self.replicas = kustomization["replicas"][0]["count"]
 
     @property
-    def _job_template(self):
-        return self.objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+    def _spec(self):
+        return self.objects["statefulset/neumann"]["spec"]
+
+    def _job_template(self, name):
+        return self.objects[f"cronjob/neumann-{name}"]["spec"]["jobTemplate"]["spec"]["template"]
+
+    def _field(self, resource, path):
+        self.reconcile()
+        pod = self.pods.get(resource.removeprefix("pod/"))
+        match path:
+            case ".metadata.generation" | ".status.observedGeneration":
+                return 1
+            case ".spec.replicas":
+                return self.replicas
+            case ".status.updateRevision":
+                return hash(repr(self._spec["template"]))
+            case ".metadata.labels.controller-revision-hash":
+                return hash(repr(pod.template)) if pod else ""
+            case ".metadata.deletionTimestamp":
+                return ""
+            case '.status.conditions[?(@.type=="Ready")].status':
+                return pod.is_ready() if pod else ""
+        raise AssertionError(f"not emulated: {path} of {resource}")
+
+    def run_script(self, command):
+        """Run a bash script whose `kubectl` is this emulator."""
+        reading, writing = os.pipe()
+        environ = {"PATH": os.environ["PATH"], "BASH_FUNC_kubectl%%": KUBECTL, "REQUESTS": str(writing)}
+        options = {"cwd": self.work, "env": environ, "pass_fds": [writing], "text": True}
+        with subprocess.Popen(command, stdin=subprocess.PIPE, **options) as script, open(reading) as requests:
+            os.close(writing)
+            for request in requests:
+                print(self.kubectl(*shlex.split(request)), file=script.stdin, flush=True)
+        assert script.returncode == 0
 
     def _exec(self, pod, command):
         enter = ["nsenter", f"--target={pod.pid}", "--mount", "--net", "--wd", *pod.user]
@@ -211,11 +253,11 @@ class Kubernetes:
         match words:
             case ("apply", "-f", "namespace.yaml") | ("config", "set-context", *_):
                 pass
-            case "create", "secret", "generic", name, "--from-file", directory:
+            case "create", "secret", "generic", name, "--from-file", directory, *_:
                 self.secrets[name] = {
                     path.name: path.read_bytes() for path in (self.work / directory).iterdir()
                 }
-            case "create", "secret", "generic", name, "--from-env-file", file:
+            case "create", "secret", "generic", name, "--from-env-file", file, *_:
                 self.secrets[name] = dict(
                     line.split("=", 1) for line in (self.work / file).read_text().split()
                 )
@@ -223,6 +265,14 @@ class Kubernetes:
                 self._apply()
             case "rollout", "status", "statefulset/neumann":
                 self.until(self.reconcile, "the rollout")
+            case "rollout", "restart", "statefulset/neumann":
+                self._spec["template"] = self._spec["template"] | {"restartedAt": time.time()}
+            case "get", resource, *_, "--output", output:
+                return self._field(resource, output.removeprefix("jsonpath=").strip("{}"))
+            case "patch", "statefulset/neumann", "--type", "merge", "--patch", patch:
+                self._spec["updateStrategy"] |= json.loads(patch)["spec"]["updateStrategy"]
+            case "delete", "pod", "--ignore-not-found", *names:
+                self.stop(names)
             case "scale", "statefulset/neumann", "--replicas", count:
                 self.replicas = int(count)
             case "wait", "--for", "delete", "pod", "--selector", "app=neumann", "--timeout", _:
@@ -240,13 +290,17 @@ class Kubernetes:
                     shutil.rmtree(self.root / claim)
             case "set", "env", "cronjob/neumann-restore", assignment:
                 name, value = assignment.split("=")
-                self._job_template["spec"]["containers"][0]["env"].append({"name": name, "value": value})
-            case "create", "job", "restore", "--from", "cronjob/neumann-restore":
-                self.job = self._start(JOB, copy.deepcopy(self._job_template))
-            case "wait", "--for", "condition=complete", "job/restore", "--timeout", _:
-                assert self.job.process.wait(LIMIT_S) == 0, "the Job has failed"
-            case "logs", "job/restore":
-                return (self.root / f"{JOB}.log").read_text()
+                self._job_template("restore")["spec"]["containers"][0]["env"].append(
+                    {"name": name, "value": value}
+                )
+            case "create", "job", name, "--from", source if source == f"cronjob/neumann-{name}":
+                self.job = self._start(name, copy.deepcopy(self._job_template(name)))
+            case "wait", "--for", "jsonpath={.status.conditions[0].status}=True", _, "--timeout", _:
+                self.job.process.wait(LIMIT_S)
+            case "wait", "--for", "condition=complete", _, "--timeout", _:
+                assert self.job.process.returncode == 0, "the Job has failed"
+            case "logs", job:
+                return (self.root / f"{job.removeprefix('job/')}.log").read_text()
             case "delete", "job", "restore":
                 self.job = None
             case _:

@@ -1,7 +1,11 @@
-"""The guide on the emulated StatefulSet, and the manifests at a real API server."""
+"""The guide on the emulated StatefulSet, and the manifests at a real API server and its controllers."""
 
 import contextlib
 import json
+import os
+import re
+import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -28,7 +32,7 @@ def test_the_guide(tmp_path, flags):
 
 
 @pytest.fixture
-def kubectl(tmp_path):
+def kubectl(tmp_path, monkeypatch):
     """An API server on loopback. From conda-forge: kubernetes-server, kubernetes-client and etcd."""
     programs.require("kube-apiserver", "kubectl", "etcd", "openssl")
     client, peer, port = free_ports(3)
@@ -43,11 +47,21 @@ def kubectl(tmp_path):
         f"--service-account-key-file={key} --service-account-signing-key-file={key} "
         "--service-account-issuer=test --service-cluster-ip-range=10.96.0.0/24",
     )
-    options = [f"--server=https://127.0.0.1:{port}", "--token=test", f"--cache-dir={tmp_path}/cache"]
-    options += [f"--certificate-authority={tmp_path}/certs/apiserver.crt", "--kubeconfig=/dev/null"]
+    cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": "certs/apiserver.crt"}
+    config = {
+        "clusters": [{"name": "test", "cluster": cluster}],
+        "users": [{"name": "test", "user": {"token": "test"}}],
+        "contexts": [
+            {"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "neumann"}}
+        ],
+        "current-context": "test",
+    }
+    (tmp_path / "kubeconfig").write_text(json.dumps(config))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path / "cache"))
 
     def run(*words, given=None, check=True):
-        command = ["kubectl", *options, "--namespace=neumann", "--warnings-as-errors", *words]
+        command = ["kubectl", f"--kubeconfig={tmp_path}/kubeconfig", "--warnings-as-errors", *words]
         done = subprocess.run(command, input=given, capture_output=True, text=True)
         assert done.returncode == 0 or not check, done.stderr
         return done
@@ -73,10 +87,12 @@ def test_an_api_server_admits_the_pods_under_the_restricted_policy(kubectl):
     kubectl("set", "env", "cronjob/neumann-restore", "UNTIL=latest")
     kubectl("create", "job", "restore", "--from", "cronjob/neumann-restore")
     kubectl("create", "serviceaccount", "default")
-    for owner in ("job/restore", "statefulset/neumann"):
+    kubectl("create", "job", "offsite", "--from", "cronjob/neumann-offsite")
+    for owner in ("job/restore", "job/offsite", "statefulset/neumann"):
         spec = json.loads(kubectl("get", owner, "-o", "json").stdout)["spec"]["template"]["spec"]
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
-        kubectl("get", "configmap", volumes["config"]["configMap"]["name"])
+        if owner != "job/offsite":
+            kubectl("get", "configmap", volumes["config"]["configMap"]["name"])
         assert volumes["secrets"]["secret"]["defaultMode"] == 0o440
         if "data" not in volumes:  # the controller adds it
             spec["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": "data-neumann-0"}})
@@ -85,3 +101,99 @@ def test_an_api_server_admits_the_pods_under_the_restricted_policy(kubectl):
     del spec["securityContext"]
     refused = kubectl("create", "--dry-run=server", "-f", "-", given=json.dumps(pod), check=False)
     assert refused.returncode and "PodSecurity" in refused.stderr
+
+
+class Kubelet:
+    """Reports each pod as ready, unless it is in `down` or its image is in `broken`. Nothing runs."""
+
+    def __init__(self, kubectl):
+        self.kubectl = kubectl
+        self.down = set()
+        self.broken = set()
+
+    def report(self):
+        """Returns the tag of each ready pod's image, by the pod's ordinal."""
+        tags = {}
+        for pod in json.loads(self.kubectl("get", "pods", "-l", "app=neumann", "-o", "json").stdout)["items"]:
+            name = pod["metadata"]["name"]
+            tag = pod["spec"]["containers"][0]["image"].rpartition(":")[2]
+            is_ready = name not in self.down and tag not in self.broken
+            status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+            # The uid makes the patch fail if the pod has been replaced.
+            patch = json.dumps({"metadata": {"uid": pod["metadata"]["uid"]}, "status": status})
+            self.kubectl("patch", "pod", name, "--subresource=status", "--patch", patch, check=False)
+            if is_ready:
+                tags[int(name.removeprefix("neumann-"))] = tag
+        return tags
+
+    def roll_out(self, *pods, timeout_s=600):
+        environ = os.environ | {"TIMEOUT_S": str(timeout_s)}
+        self.report()
+        with subprocess.Popen([BASE / "rollout", *pods], env=environ) as script:
+            while script.poll() is None:
+                self.report()
+                time.sleep(0.2)
+        return script.returncode
+
+
+@pytest.fixture
+def apply(kubectl, tmp_path):
+    """Starts the controllers. Returns a function that applies the manifests with a tag for the image."""
+    programs.require("kube-controller-manager")
+    work = shutil.copytree(BASE, tmp_path / "work")
+
+    def run(tag):
+        text = (BASE / "kustomization.yaml").read_text()
+        (work / "kustomization.yaml").write_text(re.sub(r"newTag: [\w.]+", f"newTag: {tag}", text))
+        kubectl("apply", "-k", work)
+
+    kubectl("apply", "-f", BASE / "namespace.yaml")
+    kubectl("create", "serviceaccount", "default")
+    command = ["kube-controller-manager", f"--kubeconfig={tmp_path}/kubeconfig", "--secure-port=0"]
+    command += ["--controllers=statefulset,job", "--leader-elect=false"]
+    with open(tmp_path / "controllers.log", "wb") as log, subprocess.Popen(command, stderr=log) as process:
+        yield run
+        process.kill()
+
+
+@pytest.mark.slow
+def test_a_rollout_stops_no_healthy_pod_while_another_is_down(kubectl, apply):
+    kubelet = Kubelet(kubectl)
+    kubelet.broken = {"broken"}
+    apply("broken")
+    kubectl("wait", "--for=jsonpath={.status.replicas}=3", "statefulset/neumann", "--timeout=5m")
+    apply("old")
+    assert kubelet.roll_out("neumann-0", "neumann-1", "neumann-2") == 0
+    assert kubelet.roll_out("neumann-3") == 2
+
+    kubelet.down = {"neumann-0"}
+    apply("new")
+    assert kubelet.roll_out(timeout_s=3) == 1
+    assert kubelet.report() == {1: "old", 2: "old"}
+    kubelet.down = set()
+    assert kubelet.roll_out() == 0
+    assert kubelet.report() == {0: "new", 1: "new", 2: "new"}
+
+    kubelet.down = {"neumann-1"}
+    apply("old")
+    assert kubelet.roll_out("neumann-1", timeout_s=3) == 1
+    assert kubelet.report() == {0: "new", 2: "new"}
+    kubelet.down = set()
+    assert kubelet.roll_out("neumann-1") == 0
+    assert kubelet.report() == {0: "old", 1: "old", 2: "old"}
+
+
+@pytest.mark.slow
+def test_the_guide_waits_only_until_the_restore_has_ended(kubectl, apply):
+    guide = (DOCS / "guides/kubernetes.md").read_text()
+    ended, completed = map(shlex.split, re.findall(r"kubectl (wait .* job/restore .*)", guide))
+    apply("old")
+    for phase in ("Failed", "Succeeded"):
+        kubectl("create", "job", "restore", "--from", "cronjob/neumann-restore")
+        kubectl("wait", "--for=jsonpath={.status.active}=1", "job/restore", "--timeout=5m")
+        assert "timed out" in kubectl(*ended, "--timeout=1s", check=False).stderr
+        pod = kubectl("get", "pods", "-l", "job-name=restore", "-o", "name").stdout.strip()
+        kubectl("patch", pod, "--subresource=status", "--patch", json.dumps({"status": {"phase": phase}}))
+        kubectl(*ended)
+        assert bool(kubectl(*completed, check=False).returncode) == (phase == "Failed")
+        kubectl("delete", "job/restore", pod)

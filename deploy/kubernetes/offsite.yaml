@@ -1,0 +1,50 @@
+# The weekly off-site copy. Only this job has credentials for the target, and it cannot delete at the source.
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: neumann-offsite}
+spec:
+  suspend: true # until its secret exists
+  schedule: "0 3 * * 0"
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: 86400 # a run that hangs would prevent all later ones
+      template:
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 999
+            runAsGroup: 999
+            fsGroup: 999
+            seccompProfile: {type: RuntimeDefault}
+          containers:
+          - name: offsite
+            image: neumann
+            args:
+            - sh
+            - -ec
+            - |
+              key=--encryption-key-file=/run/neumann/backup.key
+              neumann-admin backup-copy "$key" --repo "$SOURCE" "$TARGET" --backups-only --target-profile offsite
+              export AWS_PROFILE=offsite
+              neumann-admin verify "$key" --repo "$TARGET"
+              neumann-admin expire "$key" --repo "$TARGET" --keep-weekly-days 365 --confirm
+            env:
+            - {name: SOURCE, value: "s3://backups/neumann"}
+            - {name: TARGET, value: "s3://offsite/neumann"}
+            - {name: AWS_CONFIG_FILE, value: /run/neumann/aws-config}
+            - {name: TMPDIR, value: /var/tmp}
+            securityContext:
+              readOnlyRootFilesystem: true
+              allowPrivilegeEscalation: false
+              capabilities: {drop: [ALL]}
+            volumeMounts:
+            - {name: secrets, mountPath: /run/neumann}
+            - {name: tmp, mountPath: /var/tmp}
+          volumes:
+          - {name: secrets, secret: {secretName: neumann-offsite, defaultMode: 0440}}
+          - {name: tmp, emptyDir: {}}
