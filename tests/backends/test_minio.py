@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import json
+import os
 import uuid
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 
 import pytest
+import yaml
 
+import neumann.sync
 from neumann.backends.s3 import S3Backend
 from neumann.errors import AccessDenied
 from tests.campaigns.losses.scenario import Disasters, Place, environment
-from tests.support import remotes
-from tests.support.cluster import Cluster
+from tests.support import programs, remotes
+from tests.support.cluster import BIN, Cluster, must
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy/s3"
 
@@ -69,3 +73,55 @@ def test_an_encrypted_cluster_is_protected_destroyed_and_restored(
         assert loss.acknowledged > loss.lost
         cluster.members[0].must_admin("archive-check")
         assert list(S3Backend(location).list()) == ["encrypted"]
+
+
+def profile(name, environ):
+    keys = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+    lines = [f"[{name}]", "region = us-east-1", f"endpoint_url = {environ['AWS_ENDPOINT_URL']}"]
+    return "\n".join([*lines, *(f"{key.lower()} = {environ[key]}" for key in keys), ""])
+
+
+def test_the_off_site_job_writes_only_its_record_at_the_source(minio, policy, location, key_file, tmp_path):
+    source = f"{location}-source"
+    narrow = (DEPLOY / "copy-source-policy.json").read_text()
+    at_source = minio.limited_to(narrow.replace("backups/neumann", source.removeprefix("s3://")))
+    profiles = profile("default", at_source) + profile("profile offsite", minio.limited_to(policy))
+    (tmp_path / "aws-config").write_text(profiles)
+    with environment(minio.environ):
+        with neumann.sync.open(tmp_path / "data", protect=source, encryption_key_file=key_file) as db:
+            db.put("t", "k", 1)
+            db.backup(source)
+        must([BIN / "neumann-admin", "backup-verify", "--repo", source, "--encryption-key-file", key_file])
+    job = yaml.safe_load((DEPLOY.parent / "kubernetes/offsite.yaml").read_text())["spec"]["jobTemplate"]
+    [container] = job["spec"]["template"]["spec"]["containers"]
+    command = [word.replace("/run/neumann/backup.key", str(key_file)) for word in container["args"]]
+    environ = [f"PATH={BIN}:{os.environ['PATH']}", f"HOME={tmp_path}", "AWS_EC2_METADATA_DISABLED=true"]
+    environ += [f"SOURCE={source}", f"TARGET={location}", f"AWS_CONFIG_FILE={tmp_path}/aws-config"]
+    for _ in range(2):
+        must(["env", "--ignore-environment", *environ, *command])
+    with environment(at_source):
+        backend = S3Backend(f"{source}/encrypted")
+        assert backend.list("records/copy")
+        with pytest.raises(AccessDenied):
+            backend.write("wal/forged", b"")
+        with pytest.raises(AccessDenied):
+            backend.remove(f"wal/{min(backend.list('wal'))}")
+    with environment(minio.environ):
+        copy = neumann.Repository(location, encryption_key_file=key_file)
+        with copy.open_at(until="latest") as restored:
+            assert restored.get("t", "k").value == 1
+
+
+@pytest.mark.slow
+def test_the_lock_of_an_old_table_file_is_extended(minio):
+    programs.require("aws", "jq")
+    client = minio.client()
+    table = {"Bucket": remotes.BUCKET, "Key": "neumann/tables/old"}
+    now = datetime.now(UTC)
+    client.put_object(**table, Body=b"rows")
+    client.put_object_retention(
+        **table, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": now + timedelta(1)}
+    )
+    script = DEPLOY.parent / "periodic/extend-locks"
+    must([script, "--endpoint-url", minio.environ["AWS_ENDPOINT_URL"]], minio.environ)
+    assert client.get_object_retention(**table)["Retention"]["RetainUntilDate"] > now + timedelta(21)
