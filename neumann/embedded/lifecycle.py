@@ -20,7 +20,15 @@ from neumann.embedded.closing import require_last_upload
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.owner import check_links, give_to_owner
-from neumann.errors import DiskFull, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
+from neumann.errors import (
+    BeyondArchive,
+    DiskFull,
+    InUse,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    WrongHistory,
+)
 from neumann.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -168,7 +176,7 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
             choices = leftover.conflict_remedy(config, [[timeline] for timeline in timelines])
             error.remedy = f"two instances have written to this repository; {choices}"
         raise
-    except NotFound as error:  # not a new store: it may as well be a repository that has lost its files
+    except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
         error.remedy = f"bring the files back; or, to start an empty store, delete all in {backup.protect}"
         raise
 
