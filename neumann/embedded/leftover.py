@@ -17,7 +17,7 @@ from neumann.archive import claim
 from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, search
 from neumann.archive.targets import Target, TargetKind
-from neumann.archive.timelines import has_writes, lineage_of
+from neumann.archive.timelines import competitors, has_writes, lineage_of
 from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
@@ -115,16 +115,16 @@ def is_placeholder(env: Env, config: Config) -> bool:
         return False
 
 
-def conflict_remedy(config: Config, sides: list[list[str]]) -> str:
-    """The commands with which an operator keeps one side. Each is a list of timelines, the newest last."""
+def conflict_remedy(config: Config, retire: dict[str, list[str]]) -> str:
+    """The commands that end a conflict. `retire` has, for each side, the timelines to retire to keep it."""
     where = ["--repo", config.backup.protect]
     if config.backup.encryption_key_file:
         where += ["--encryption-key-file", config.backup.encryption_key_file]
-    choices = []
-    for kept in sides:
-        others = [timeline for side in sides if side != kept for timeline in side]
-        choices.append(f"to keep {kept[-1]}: {admin_command('timeline-retire', *others, *where)}")
-    return "; ".join(choices)
+    return "; ".join(
+        f"to keep {kept}: {admin_command('timeline-retire', *others, *where)}"
+        for kept, others in retire.items()
+        if others
+    )
 
 
 def set_aside(env: Env, root: str) -> None:
@@ -202,9 +202,9 @@ def _compare_in_cluster(
     try:
         latest = lineage_of(archive, Target(TargetKind.LATEST, "latest")).history
     except WrongHistory as error:
-        if not isinstance(timelines := error.detail.get("timelines"), list):
+        if not isinstance(retire := error.detail.get("retire"), dict):
             raise
-        _log_conflict(config, error.message, [[timeline] for timeline in timelines])
+        _log_conflict(config, error.message, retire)
         return Leftover.KEPT
     if history.timeline in archive.retired and latest.timeline not in archive.retired:
         return Leftover.OUTDATED
@@ -217,18 +217,20 @@ def _compare_in_cluster(
         return Leftover.OUTDATED
     else:
         cause = "latest does not continue its state"
-    theirs = [str(fork.timeline) for fork in split.theirs] or [str(latest.timeline)]
-    _log_conflict(config, cause, [[str(history.timeline)], theirs])
+    theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - {*archive.retired}
+    theirs.update(competitors(archive, history.timeline))
+    ours = str(history.timeline)
+    _log_conflict(config, cause, {ours: list(map(str, sorted(theirs))), str(latest.timeline): [ours]})
     return Leftover.KEPT
 
 
-def _log_conflict(config: Config, cause: str, sides: list[list[str]]) -> None:
+def _log_conflict(config: Config, cause: str, retire: dict[str, list[str]]) -> None:
     log.error(
         "%s conflicts with %s, and starts as it is: %s; %s",
         config.node.data_dir,
         config.backup.protect,
         cause,
-        conflict_remedy(config, sides),
+        conflict_remedy(config, retire),
     )
 
 
