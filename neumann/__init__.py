@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from neumann.env.owner import PathLike
     from neumann.errors import NeumannError
     from neumann.format.status import (
+        CopyStatus,
         MemberStatus,
         Problem,
         ProtectionStatus,
@@ -59,8 +60,8 @@ if TYPE_CHECKING:
 __version__ = "0.4.0"
 
 __all__ = [
-    "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "Delete",
-    "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Job", "Listing",
+    "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "CopyStatus",
+    "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Job", "Listing",
     "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem",
     "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository", "RestorableWindow",
     "RestorePoint", "RestoreResult", "Row", "SharedStore", "SqlValue", "Status", "StepResult", "Store",
@@ -91,7 +92,9 @@ _EXPORTS = {
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",
     "errors": "NeumannError",
-    "format.status": "MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict",
+    "format.status": (
+        "CopyStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict"
+    ),
     "format.tuple_keys": "key split_key",
     "past": "PastState",
     "progress": "Progress",
