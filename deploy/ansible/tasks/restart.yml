@@ -1,5 +1,5 @@
 # Restarts one node if its files are newer than its process, and only while the cluster is SAFE. An archive that makes
-# no progress prevents that too; `neumann-admin cluster-status` says why.
+# no progress prevents that too; `neumann-admin cluster-status` says why. An overdue off-site copy does not.
 - name: Find newer files
   ansible.builtin.shell: |
     find /opt/neumann /etc/systemd/system/neumann.service /etc/neumann/config.toml -maxdepth 0 \
