@@ -23,6 +23,7 @@ PROCEDURES = [
     "majority",
     "rows",
     "encrypted",
+    "offsite",
 ]
 
 LOSING_CP = """#!/bin/sh

@@ -135,9 +135,11 @@ def store() -> Iterator[Store]:
 class Minio(Store):
     """A MinIO server. Unlike moto, it checks signatures and policies. Its bucket has Object Lock."""
 
+    secret: str
+
     @property
     def environ(self) -> dict[str, str]:
-        return {**super().environ, "AWS_SECRET_ACCESS_KEY": "test-secret"}
+        return {**super().environ, "AWS_SECRET_ACCESS_KEY": self.secret}
 
     def client(self, service: str = "s3") -> Any:
         """A botocore client with the server's root credentials."""
@@ -161,12 +163,12 @@ class Minio(Store):
 
 
 @contextlib.contextmanager
-def minio(root: Path) -> Iterator[Minio]:
+def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
     """A MinIO server with its files in `root`. `provide_minio` in scripts/_packages.sh installs it."""
     installed = Path(__file__).resolve().parents[2] / ".cache/minio/bin/minio"
     program = str(installed) if installed.exists() else "minio"
     programs.require(program)
-    server = Minio(*free_ports(1))
+    server = Minio(free_ports(1)[0], secret)
     environ = {
         "HOME": str(root),
         "MINIO_ROOT_USER": server.environ["AWS_ACCESS_KEY_ID"],

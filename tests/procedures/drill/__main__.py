@@ -21,6 +21,7 @@ from tests.procedures.drill import (
     encrypted,
     full_restore,
     majority,
+    offsite,
     pitr,
     protect,
     rows,
@@ -41,6 +42,7 @@ PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "majority": majority.run,
     "rows": rows.run,
     "encrypted": encrypted.run,
+    "offsite": offsite.run,
 }
 FAILURES = (DrillFailed, CommandFailed, StartFailed, NeumannError, OSError, subprocess.TimeoutExpired)
 """The errors with which a procedure may end; any other is a mistake of the drill itself."""

@@ -1,0 +1,63 @@
+"""`backup-copy --target-profile` between two S3 servers that check their different keys."""
+
+import json
+
+import pytest
+
+from neumann import Repository
+from neumann.errors import BadInput, ConfigError, Unavailable
+from tests.backup.months import Months
+from tests.support import remotes
+from tests.support.cli import run_admin
+
+LOCATION = f"s3://{remotes.BUCKET}/app"
+
+
+def profile(name, server, secret):
+    return (
+        f"[profile {name}]\nendpoint_url = {server.environ['AWS_ENDPOINT_URL']}\nregion = us-east-1\n"
+        f"aws_access_key_id = test\naws_secret_access_key = {secret}\n"
+    )
+
+
+def source_policy():
+    bucket = f"arn:aws:s3:::{remotes.BUCKET}"
+    allowed = {"ListBucket": bucket, "GetObject": f"{bucket}/*", "PutObject": f"{bucket}/app/records/copy/*"}
+    statements = [
+        {"Effect": "Allow", "Action": f"s3:{action}", "Resource": resource}
+        for action, resource in allowed.items()
+    ]
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
+
+
+def test_a_profile_reaches_a_bucket_of_the_same_name_at_another_provider(
+    tmp_path_factory, tmp_path, monkeypatch
+):
+    months = Months(tmp_path)
+    months.pass_days(2)
+    with (
+        remotes.minio(tmp_path_factory.mktemp("first")) as first,
+        remotes.minio(tmp_path_factory.mktemp("second"), "other-secret") as second,
+    ):
+        config = tmp_path / "aws-config"
+        config.write_text(
+            profile("offsite", second, second.secret)
+            + profile("wrong-key", second, first.secret)
+            + profile("same", first, first.secret)
+        )
+        for name, value in (first.environ | {"AWS_CONFIG_FILE": str(config)}).items():
+            monkeypatch.setenv(name, value)
+        newest = Repository(months.path).copy_to(LOCATION).newest_backup
+        for name, error in {"wrong-key": Unavailable, "same": BadInput, "unknown": ConfigError}.items():
+            with pytest.raises(error):
+                Repository(LOCATION).copy_to(LOCATION, target_profile=name)
+        with pytest.raises(BadInput):
+            Repository(LOCATION).copy_to(tmp_path, target_profile="offsite")
+        words = "backup-copy", "--repo", LOCATION, LOCATION, "--backups-only", "--target-profile", "offsite"
+        copied = run_admin(words, first.limited_to(source_policy()), monkeypatch)
+        assert copied.code == 0, copied.err
+        assert [one.newest_backup for one in Repository(LOCATION).list().copies] == [newest]
+        for name, value in second.environ.items():
+            monkeypatch.setenv(name, value)
+        assert [one.id for one in Repository(LOCATION).list().backups] == [newest]
+        assert Repository(LOCATION).verify("restore").ok
