@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from neumann.archive import backups_only
@@ -27,6 +28,8 @@ from neumann.restore.coverage import NO_CLUSTER, Archived, ClusterView, check_en
 from neumann.restore.plan import Plan, Request, check_repository_alone, plan_restore
 
 _log = logging.getLogger("neumann.restore")
+_END_FILES = 2
+"""A restore compares its clock with the markers in this many files at the end of each timeline."""
 
 
 @contextlib.contextmanager
@@ -67,8 +70,12 @@ def planned(
 def _renew_cache(repository: RepositoryFiles, plan: Plan) -> None:
     """The restore has read the end of every timeline, as the node and the next restore will. A short run may
     never get as far as the expiry that would record them."""
+    catalog = plan.catalog
     try:
-        remember_read(repository, plan.catalog)
+        for timeline in catalog.timelines:
+            for segment in islice(catalog.newest_first(timeline), _END_FILES):
+                catalog.scan(segment, bodies=False)
+        remember_read(repository, catalog)
     except (NeumannError, OSError) as error:
         _log.warning("the next restore from %s will be slower: %s", repository.location, error)
 
