@@ -21,6 +21,7 @@ from neumann.backup.check_records import remove_checks
 from neumann.backup.extent import forget_log
 from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.inventory import Inventory
+from neumann.backup.inventory_cache import InventoryCache
 from neumann.backup.policy import DAY_NS, Contents, Keep, RetentionPlan
 from neumann.backup.repository import BEGUN, LOG, MARKED, PIN, RepositoryFiles
 from neumann.errors import ColdObject, Corrupt, Unavailable
@@ -68,17 +69,21 @@ def expire(
     confirm: bool,
     running: str = "",
     progress: Progress | None = None,
+    use_cache: bool = False,
 ) -> Expiry:
     """Apply the retention policy, or without `confirm` report what that would do.
 
     `running` is the timeline of the running cluster, if it is known. `progress` counts deleted files.
+    `use_cache`: see inventory_cache.py.
     """
     catalog = open_log(repository)
-    prepared = prepare(repository, inventory.take(repository, running, catalog), keep, clock())
+    inventories = InventoryCache(repository, keep, running, is_used=use_cache)
+    prepared = prepare(repository, inventories.take(catalog), keep, clock())
     if not confirm:
         return prepared.expiry
     remember_log(repository, catalog)  # first, so that the second inventory reads no segment again
-    deleted = _execute(repository, prepared, keep, clock, running, progress)
+    inventories.save()
+    deleted = _execute(repository, prepared, keep, clock, inventories, progress)
     return prepared.expiry._replace(confirmed=True, deleted=tuple(deleted))
 
 
@@ -121,7 +126,7 @@ def _execute(
     prepared: Prepared,
     keep: Keep,
     clock: Callable[[], int],
-    running: str,
+    inventories: InventoryCache,
     progress: Progress | None,
 ) -> list[str]:
     """Return the deleted paths: the prepared ones, except those that have become needed since."""
@@ -131,7 +136,7 @@ def _execute(
     going: list[str] = []
     if expiry.deleted:
         catalog = open_log(repository)
-        again = inventory.take(repository, running, catalog)
+        again = inventories.take(catalog)
         if again.contents.suspended:
             raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
         going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)

@@ -44,6 +44,7 @@ def take(
     running: str = "",
     catalog: Catalog | None = None,
     backups: list[Backup] | None = None,
+    checks: list[Check] | None = None,
 ) -> Inventory:
     """Take the inventory. `running` is the timeline of the running cluster, or "" if that is unknown.
 
@@ -57,7 +58,7 @@ def take(
             f"{repository.location} has files of {len(clusters)} clusters: {every}",
             remedy="give each cluster its own repository",
         )
-    checks = read_checks(repository)
+    checks = read_checks(repository) if checks is None else checks
     losses = read_losses(repository)
     by_timeline = _timeline_items(catalog, backups)
     if not by_timeline:

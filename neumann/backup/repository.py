@@ -11,7 +11,8 @@
       check/<time>-<id>               the result of a verification or a drill: see checks.py
       begun/<id>.<token>              a backup in progress: {"begun": time, "tables": [names]}
       condemned/<token>               files marked for deletion: {"condemned": time, "files": [paths]}
-      log/extent, headers, losses     see extent.py, known_log.py and losses.py
+      log/extent, headers, losses     see extent.py, header_cache.py and losses.py
+      log/inventory, expiry           see inventory_cache.py and protection/expiry_schedule.py
       copy/<digest of the target>     the last copy to another repository: see copy.py
       cluster/info, cluster/config    cluster-info, and the configuration without secrets
     records/claim/                    which cluster came first: see archive/claim.py
@@ -225,6 +226,19 @@ class RepositoryFiles:
         if not files:
             self.refuse_dangling(f"{RECORDS}/{kind}")
         return [file.removesuffix(_SUFFIX) for file in files if file.endswith(_SUFFIX)]
+
+    def record_versions(self, kind: str) -> dict[str, str]:
+        """For the name of each record of a kind, a text that identifies its present version. Reads none."""
+        entries = self.backend.list(f"{RECORDS}/{kind}")
+        if not entries:
+            self.refuse_dangling(f"{RECORDS}/{kind}")
+        versions = {}
+        for file, entry in entries.items():
+            if entry.kind == "link":
+                self.refuse_dangling(f"{RECORDS}/{kind}/{file}")
+            if file.endswith(_SUFFIX):
+                versions[file.removesuffix(_SUFFIX)] = f"{file} {entry.size} {entry.version}"
+        return versions
 
     def records(self, kind: str) -> Records:
         """All records of a kind. The caller decides what a corrupt one means."""

@@ -1,6 +1,6 @@
 """Makes a series of short runs expire as often as one long run does.
 
-Expiry follows each automatic backup, and reads every manifest and check. A store without a volume takes a
+Expiry follows each automatic backup, and reads up to a year of manifests. A store without a volume takes a
 backup in each run, so the record `log/expiry` tells a run when an earlier one last expired. Losing the record
 only costs an expiry.
 """

@@ -86,7 +86,9 @@ class Expire:
         now_ns = env.clock.wall_ns()
         if not expiry_schedule.is_due(repository, self.keep, self.timeline, now_ns, self.interval_ns):
             return expire.Expiry(confirmed=False, deleted=(), marked=(), waiting=(), held="", since_ns=0)
-        expiry = expire.expire(repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline)
+        expiry = expire.expire(
+            repository, self.keep, env.clock.wall_ns, confirm=True, running=self.timeline, use_cache=True
+        )
         expiry_schedule.note_done(repository, self.keep, self.timeline, now_ns)
         return expiry
 
