@@ -26,12 +26,17 @@ _MINUTE_NS = 60 * 10**9
 _BLOCK_BYTES = 32 * 1024
 _INDEX_JUMP = 10**9
 _JOB = f"""
-import sys, neumann.sync
+import contextlib, ctypes, os, sys, neumann.sync
+assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0  # PR_SET_CHILD_SUBREAPER
 with neumann.sync.open(sys.argv[1], protect=sys.argv[2], restore_if_missing=True) as db:
-    runs = db.get({TABLE!r}, {KEY!r}) + 1
+    runs = db.get({TABLE!r}, {KEY!r}).value + 1
     db.put({TABLE!r}, {KEY!r}, runs)
 print(runs)
+with contextlib.suppress(ChildProcessError):
+    while True:
+        os.wait()
 """
+"""The job adopts the detached node process and waits for it, so its CPU time includes all processes."""
 
 
 def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
@@ -41,13 +46,13 @@ def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
     return int(ended.stdout)
 
 
-def write_starts(root: Path, runs: int) -> list[Manifest]:
-    """Write what each run leaves: a history file, two segments, a part, and a verified backup. The runs are
-    a minute apart, so retention keeps everything. Returns the state at the end of each run."""
+def write_starts(root: Path, runs: int, interval_ns: int = _MINUTE_NS) -> list[Manifest]:
+    """Write what each run leaves: a history file, two segments, a part, and a verified backup. Returns the
+    state at the end of each run."""
     for name in (names.WAL, names.TABLES):
         (root / name).mkdir(parents=True)
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"starts")
-    start_ns = time.time_ns() - (runs + 1) * _MINUTE_NS
+    start_ns = time.time_ns() - (runs + 1) * interval_ns
     state = empty_base("embedded", "h1:7878", b"s" * 16, start_ns, b"c" * 16, 7, _BLOCK_BYTES)
     state = state._replace(time_ns=start_ns)
     seal = special.encode(special.Marker(seal=True))
@@ -60,7 +65,7 @@ def write_starts(root: Path, runs: int) -> list[Manifest]:
         _write_backup(repository, state, run)
         state = write_log(root, state, [special.encode(special.Archived(state.point.index))], names.PART)
         ends.append(state)
-        state = _restored(state)
+        state = _restored(state, interval_ns)
     return ends
 
 
@@ -100,7 +105,7 @@ def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> Non
     )
 
 
-def _restored(state: Manifest) -> Manifest:
+def _restored(state: Manifest, interval_ns: int) -> Manifest:
     parent = state.history.timeline
     record = HistoryRecord(
         Timeline(parent.counter + 1, parent.random),
@@ -109,7 +114,7 @@ def _restored(state: Manifest) -> Manifest:
         fork_time_ns=state.time_ns,
         base_index=state.point.index + _INDEX_JUMP,
         base_term=state.point.term + 1,
-        time_ns=state.time_ns + _MINUTE_NS,
+        time_ns=state.time_ns + interval_ns,
         reason=LATEST_IF_MISSING,
     )
     child = state.history.child(record)

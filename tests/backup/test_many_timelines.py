@@ -1,0 +1,154 @@
+"""The cost of a start does not grow with the number of timelines, and no cache hides a fault."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from neumann.archive.targets import LATEST, Target, TargetKind
+from neumann.backup import expire, verify
+from neumann.backup.access import open_repository
+from neumann.backup.header_cache import known_files, remember_log
+from neumann.backup.policy import DAY_NS, Keep
+from neumann.backup.repository import RepositoryFiles
+from neumann.backup.restoring import planned_in_scratch
+from neumann.errors import Corrupt, WrongHistory
+from neumann.format import names
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.protection import expiry_schedule, jobs
+from neumann.restore.path import RecoveryPath
+from neumann.runtime import file_env
+from tests.support.bucket import LOCATION, Bucket, serving
+from tests.support.many_starts import put, run_job, write_log, write_starts
+
+RUNS = 20
+
+
+def opened(location: Path | str) -> RepositoryFiles:
+    return open_repository(file_env(), str(location), "")
+
+
+def path_to(location: Path | str, target: Target = LATEST, **options: object) -> RecoveryPath:
+    with planned_in_scratch(file_env(), target, opened(location), **options) as plan:
+        return plan.path
+
+
+def downloaded(bucket: Bucket, word: str) -> int:
+    return sum(word in key for key in bucket.downloads)
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, monkeypatch):
+    with serving(tmp_path / "bucket") as served:
+        for name, value in served.environ.items():
+            monkeypatch.setenv(name, value)
+        yield served
+
+
+def test_a_run_reads_few_files_of_earlier_runs(bucket, tmp_path):
+    write_starts(bucket.root, 60)
+    expire.expire(opened(LOCATION), Keep(), time.time_ns, confirm=True)
+    earlier = {str(path.relative_to(bucket.root)) for path in bucket.root.rglob("*")}
+    bucket.reset()
+    assert run_job(tmp_path / "data", LOCATION, bucket.environ) == 61
+    assert len(earlier & bucket.downloads.keys()) <= 20, bucket.downloads
+
+
+@pytest.mark.parametrize("has_parts", [True, False])
+def test_an_automatic_restore_spares_the_next_one_its_requests(bucket, has_parts):
+    requests = []
+    for runs in (5, RUNS):
+        write_starts(bucket.root / str(runs), runs)
+        for part in () if has_parts else bucket.root.glob("*/wal/*.part"):
+            part.unlink()
+        path_to(bucket.root / str(runs), is_automatic=True)
+        bucket.reset()
+        path_to(f"{LOCATION}/{runs}")
+        requests.append(bucket.requests)
+    assert requests[0] == requests[1]
+
+
+@pytest.mark.parametrize("kind", [TargetKind.INDEX, TargetKind.TIME])
+def test_an_old_target_needs_few_manifests(bucket, kind):
+    end = write_starts(bucket.root, RUNS)[8]
+    remember_log(opened(bucket.root))
+    path = path_to(LOCATION, Target(kind, "then", index=end.point.index, time_ns=end.time_ns))
+    assert path.cut.index == end.point.index
+    assert path.snapshot.manifest.history == end.history
+    assert downloaded(bucket, names.MANIFEST) <= 6
+    assert downloaded(bucket, ".history") == 1
+
+
+@pytest.mark.parametrize("is_appended", [True, False])
+def test_a_late_upload_of_a_distant_ancestor_is_a_conflict(tmp_path, is_appended):
+    ancestor = write_starts(tmp_path, RUNS)[2]
+    path_to(tmp_path, is_automatic=True)
+    write_log(tmp_path, ancestor, [put(-1)], names.PART)
+    cached, late = sorted(tmp_path.glob("wal/00000003-*.part"))
+    assert cached.name in known_files(opened(tmp_path))
+    if is_appended:
+        cached.write_bytes(cached.read_bytes() + late.read_bytes()[SEGMENT_HEADER_BYTES:])
+        late.unlink()
+    for _ in range(2):
+        with pytest.raises(WrongHistory):
+            path_to(tmp_path)
+        remember_log(opened(tmp_path))
+
+
+def test_a_restore_falls_back_to_skipped_backups_and_checks_cached_parts(tmp_path):
+    ends = write_starts(tmp_path, RUNS)
+    remember_log(opened(tmp_path))
+    for backup in opened(tmp_path).backups()[:5]:
+        Path(backup.published.path, names.MANIFEST).write_bytes(b"corrupt")
+    path = path_to(tmp_path)
+    assert path.snapshot.manifest.history == ends[-6].history
+    assert path.cut.index == ends[-1].point.index
+    part = sorted(tmp_path.glob("wal/*.part"))[-3]
+    data = part.read_bytes()
+    part.write_bytes(data[:-1] + bytes([data[-1] ^ 0x55]))
+    with pytest.raises(Corrupt):
+        path_to(tmp_path)
+
+
+def test_verification_reads_the_history_files_that_a_restore_skips(tmp_path):
+    write_starts(tmp_path, 3)
+    min(tmp_path.glob("wal/*.history")).write_bytes(b"corrupt")
+    (problem,) = verify.verify(opened(tmp_path), verify.QUICK).problems
+    assert problem.detail["file_kind"] == "history"
+
+
+def test_automatic_verification_and_expiry_read_few_backups(bucket):
+    timeline = str(write_starts(bucket.root, RUNS)[-1].history.timeline)
+    job = jobs.Expire(Keep(), timeline, DAY_NS)
+    job.run(opened(LOCATION), file_env())
+    bucket.reset()
+    assert jobs.Verify(opened(bucket.root).find("latest").id).run(opened(LOCATION), file_env()) == ""
+    assert job.run(opened(LOCATION), file_env()).confirmed
+    assert len(bucket.downloads) <= 10, bucket.downloads
+
+
+def test_the_cache_does_not_change_what_expires_when_a_file_is_lost(tmp_path):
+    keep = Keep(snapshot_days=2, full_days=3, least=2)
+    write_starts(tmp_path, RUNS, DAY_NS // 4)
+    repository = opened(tmp_path)
+    assert expire.expire(repository, keep, time.time_ns, confirm=True).marked
+    shutil.rmtree(tmp_path / "records/condemned")
+    for path in [*tmp_path.glob("tables/*"), *tmp_path.glob("records/check/*")]:
+        path.rename(tmp_path / "lost")
+        cached = expire.expire(repository, keep, time.time_ns, confirm=False, use_cache=True)
+        assert cached == expire.expire(repository, keep, time.time_ns, confirm=False), path
+        (tmp_path / "lost").rename(path)
+
+
+def test_short_runs_expire_once_in_each_interval(tmp_path):
+    repository = opened(tmp_path)
+    assert expiry_schedule.is_due(repository, Keep(), "first", 100, 10)
+    expiry_schedule.note_done(repository, Keep(), "first", 100)
+    assert not expiry_schedule.is_due(repository, Keep(), "second", 109, 10)
+    assert expiry_schedule.is_due(repository, Keep(), "second", 110, 10)
+    assert expiry_schedule.is_due(repository, Keep(), "second", 99, 10)
+    assert expiry_schedule.is_due(repository, Keep(), "first", 101, 10)
+    assert expiry_schedule.is_due(repository, Keep(full_days=8), "second", 101, 10)
