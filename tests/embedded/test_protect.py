@@ -76,12 +76,16 @@ def test_after_two_instances_overlapped_the_next_start_names_the_remedy(tmp_path
     backups = tmp_path / "backups"
     backups.mkdir()
     settings = {"protect": backups, "restore_if_missing": True}
-    with neumann.sync.open(tmp_path / "old", **settings) as old:
-        old.put("t", "before", 1)
-        old.backup(backups)
-        with neumann.sync.open(tmp_path / "new", **settings) as new:
-            new.put("t", "new", 1)
-            old.put("t", "old", 1)
+    old = neumann.sync.open(tmp_path / "old", **settings)
+    old.put("t", "before", 1)
+    old.backup(backups)
+    new = neumann.sync.open(tmp_path / "new", **settings)
+    new.put("t", "new", 1)
+    new.wait_protected()
+    old.put("t", "old", 1)
+    for db in old, new:
+        with pytest.raises(Unavailable):
+            db.close()
     with pytest.raises(WrongHistory) as refused:
         neumann.sync.open(tmp_path / "next", **settings)
     command = re.search(r"neumann-admin (timeline-retire \S+ --repo [^\s,;]+)", refused.value.remedy)
