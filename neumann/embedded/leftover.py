@@ -211,7 +211,7 @@ def _compare_in_cluster(
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
-    if _has_run_beside_a_rival(split, own, archive, rivals):
+    if _has_run_beside_a_rival(split, archive, rivals):
         cause = "it ran while another instance used the repository"
     elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive):
         return Leftover.OUTDATED
@@ -261,15 +261,15 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
     return bool(split.ours) and has_writes(archive, split.common, after_index=split.ours[0].fork_index)
 
 
-def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
+def _has_run_beside_a_rival(split: _Split, archive: Catalog, rivals: set[str]) -> bool:
     """A rival that an operator has retired no longer counts, unless `latest` continues it."""
     live = {*archive.histories} - {*archive.retired} | {fork.timeline for fork in split.theirs}
     if not rivals.isdisjoint(map(str, live)):
         return True
     if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
         return False
-    # Release 0.4 recorded no rivals. But each start and clean stop logs an entry, which the fork then lacks.
-    return _last_index(own, split.common) > split.theirs[0].fork_index
+    # Release 0.4 recorded no rivals. But each start and clean stop uploads an entry, which the fork lacks.
+    return _last_index(archive, split.common) > split.theirs[0].fork_index
 
 
 def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
@@ -279,6 +279,9 @@ def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
     if not all(fork.follows_latest for fork in split.ours):
         return False
     if _is_contradicted(archive, split.history.timeline, written):
+        return False
+    has_expired = archive.last_to_begin(split.common, written.index) is None
+    if not split.ours and has_expired and not _leads_to(own, split.theirs[0]):
         return False
     timelines = [split.common, *(fork.timeline for fork in split.ours)]
     starts = [kept_index, *(fork.base_index for fork in split.ours)]
@@ -301,6 +304,16 @@ def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> b
     segment = archive.last_to_begin(timeline, point.index)
     ends = [one.end for one in archive.headers(segment)] if segment is not None else []
     return bool(ends) and ends[-1].index >= point.index and point not in ends
+
+
+def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
+    """Tells the directory from a diverged copy once the archived log has expired. The timestamp only
+    identifies the entry at the fork."""
+    assert fork.parent is not None
+    if (segment := own.last_to_begin(fork.parent, fork.fork_index)) is None:
+        return True  # a node drops only log that it has archived
+    frames = (one for one in own.headers(segment) if one.first_index <= fork.fork_index <= one.last_index)
+    return any(frame.time_ns == fork.fork_time_ns for frame in frames)
 
 
 def _may_have_writes(archive: Catalog, timeline: Timeline, after_index: int, until_index: int) -> bool:

@@ -120,6 +120,14 @@ def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes(
     assert decision("blank") is Leftover.KEPT
 
 
+def test_a_copy_is_told_from_the_original_after_their_log_has_expired():
+    write_locally("blank", "other")
+    for name in os.listdir("repo/wal"):
+        if name.startswith("00000001-") and ".wal" in name:
+            os.unlink(f"repo/wal/{name}")
+    assert (decision("A"), decision("blank")) == (Leftover.OUTDATED, Leftover.KEPT)
+
+
 def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
     with neumann.sync.open("A", shared=True) as script:
         assert run("A") == ["a", "b"]
