@@ -151,7 +151,7 @@ def copy_off_site(operator):
     (operator.work / "offsite/aws-config").write_text(profiles)
     operator.edit("offsite.yaml", "s3://offsite/neumann", f"s3://{BUCKET}/offsite")
     operator.edit("config.toml", "# copy_every", "copy_every")
-    operator.cluster.until(lambda: operator.status()["protect"]["last_verified"], "a verified backup")
+    operator.cluster.until(lambda: operator.status()["protection"]["last_verification"], "a verified backup")
     operator.follow("Off-site copy")
 
 
