@@ -1,0 +1,96 @@
+"""Blocking work that pauses in virtual time.
+
+The simulation's own threads run a piece of work in one step. Races between instances need more: another
+instance must be able to act between two requests of one restore or upload. So the work runs in a greenlet.
+"""
+
+import asyncio
+import contextlib
+from collections import deque
+
+from greenlet import getcurrent, greenlet
+
+from tests.campaigns.sim.disk import SimCrash
+from tests.campaigns.sim.interfaces import SimIoThread
+
+
+class Work(greenlet):
+    """Calls `function` in a simulated process, and then `done(result, error)` on the event loop."""
+
+    def __init__(self, process, function, done):
+        super().__init__(function)
+        self.is_killed = False
+        self._process = process
+        self._done = done
+        process.at_death(self.kill)
+        self._resume_after(0.001)
+
+    def kill(self):
+        self.is_killed = True
+        with contextlib.suppress(SimCrash):
+            self.throw(SimCrash)
+
+    def _resume_after(self, seconds):
+        self._process.loop.call_later(seconds, self._resume, context=self._process.context())
+
+    def _resume(self):
+        if self.is_killed:
+            return
+        try:
+            value = self.switch()
+        except Exception as error:
+            self._done(None, error)
+            return
+        if self.dead:
+            self._done(value, None)
+        else:
+            self._resume_after(value)
+
+
+def pause(seconds):
+    """Let virtual time pass, if the caller is `Work`. Raises SimCrash if that has been killed."""
+    work = getcurrent()
+    if not isinstance(work, Work):
+        return
+    if work.is_killed:
+        raise SimCrash
+    if seconds:
+        work.parent.switch(seconds)
+
+
+async def in_worker(process, function):
+    """The result of `function`. Cancelling kills it, as it kills a worker process."""
+    finished = asyncio.Queue()
+    work = Work(process, function, lambda *outcome: finished.put_nowait(outcome))
+    try:
+        result, error = await finished.get()
+    finally:
+        work.kill()
+    if error is not None:
+        raise error
+    return result
+
+
+class PausingThread:
+    """An I/O thread whose work may pause."""
+
+    run = SimIoThread.run
+
+    def __init__(self, process):
+        self._process = process
+        self._loop = process.loop
+        self._queue = deque()
+
+    def submit(self, work, done):
+        self._queue.append((work, done))
+        if len(self._queue) == 1:
+            Work(self._process, work, self._finish)
+
+    def close(self):
+        """Work that is left ends with the process."""
+
+    def _finish(self, result, error):
+        _, done = self._queue.popleft()
+        if self._queue:
+            Work(self._process, self._queue[0][0], self._finish)
+        done(result, error)

@@ -1,0 +1,131 @@
+"""The repository, the link of one run to it, and what an operator does with it."""
+
+from dataclasses import replace
+from random import Random
+from typing import NamedTuple
+
+from neumann.archive.targets import LATEST
+from neumann.backends.router import Backends
+from neumann.backup.access import open_repository
+from neumann.backup.restoring import planned
+from neumann.backup.retire import retire
+from neumann.embedded.options import NODE_ID, config_of
+from neumann.errors import NeumannError
+from neumann.format import command
+from neumann.format.names import Paths
+from neumann.restore.execute import execute_plan
+from neumann.restore.plan import Request
+from neumann.runtime import file_env
+from neumann.store.manifests import load_newest
+from neumann.store.table_reader import Table
+from tests.campaigns.instances.blocking import pause
+from tests.campaigns.sim.disk import SimCrash, SimDisk
+from tests.campaigns.sim.interfaces import SimEntropy
+from tests.support.memory_backend import MemoryBackend, Storage
+
+DATA_DIR = "/data"
+ROWS = "rows"
+TOKENS = "tokens"
+
+
+class Link(Storage):
+    """Requests take time. An upload that is under way when its process dies is left in `late`."""
+
+    def __init__(self, objects, random):
+        super().__init__(objects, random=random)
+        self.latency_s = random.choice((0.01, 0.05, 0.15))
+        self.slow_uploads = None
+        """The uploads whose key contains this text take minutes."""
+
+    @property
+    def is_healthy(self):
+        return not self.is_down and self.slow_uploads is None
+
+    def request(self, operation, key, effect):
+        pause(0)  # a `finally` block of a killed process sends nothing
+        try:
+            pause(self._delay_s(operation, key))
+        except SimCrash:
+            if operation == "put" and not self.is_down:
+                self.late.append(effect)
+            raise
+        return super().request(operation, key, effect)
+
+    def _delay_s(self, operation, key):
+        if operation == "put" and self.slow_uploads is not None and self.slow_uploads in key:
+            return 300.0
+        if operation != "put" and self.random.random() < 0.8:  # most reads are fast, which keeps a seed short
+            return 0.0
+        return self.random.uniform(0.001, self.latency_s)
+
+
+class Restored(NamedTuple):
+    """The result of a restore: the keys in ROWS at an index of a timeline, or a refusal."""
+
+    rows: frozenset = frozenset()
+    timeline: str = ""
+    index: int = 0
+    refusal: NeumannError | None = None
+
+    @property
+    def choices(self):
+        """The remedy of a conflict: for each side, the timelines to retire in order to keep it."""
+        return self.refusal.detail.get("retire", {}) if self.refusal else {}
+
+
+class Bucket:
+    """An operator's requests take no time and never fail, and the operator's clock is right."""
+
+    def __init__(self, location, capabilities, clock):
+        self.location = location
+        self.capabilities = capabilities
+        self.clock = clock
+        self.objects = {}
+        self._random = Random(location)
+        self._latest = None
+        self._objects_of_latest = None
+
+    def copy(self):
+        other = Bucket(self.location, self.capabilities, self.clock)
+        other.objects = dict(self.objects)
+        return other
+
+    def file_env(self, disk, clock, storage, random):
+        backends = Backends(disk, random.randbytes(8))
+        backends.mount(MemoryBackend(self.location, storage, self.capabilities))
+        return replace(file_env(backends), clock=clock, entropy=SimEntropy(random), disk=disk)
+
+    def latest(self):
+        """What a restore of `latest` on an empty machine would give now."""
+        if self.objects != self._objects_of_latest:
+            self._objects_of_latest = dict(self.objects)
+            self._latest = self.copy().restore(SimDisk(), LATEST)
+        return self._latest
+
+    def restore(self, disk, target):
+        env, repository = self._open(disk)
+        request = Request.of(target, config_of(DATA_DIR, NODE_ID, {}))
+        try:
+            with planned(env, replace(request, segment_bytes=16384), repository) as plan:
+                execute_plan(env, plan)
+        except NeumannError as error:
+            return Restored(refusal=error)
+        return Restored(_stored_rows(disk), str(plan.path.cut.history.timeline), plan.path.cut.index)
+
+    def retire(self, timeline):
+        _, repository = self._open(SimDisk())
+        retire(repository, timeline, self.clock.wall_ns())
+
+    def _open(self, disk):
+        env = self.file_env(disk, self.clock, Storage(self.objects), self._random)
+        return env, open_repository(env, self.location, "")
+
+
+def _stored_rows(disk):
+    store = Paths(DATA_DIR).store
+    live = {}
+    for ref in load_newest(disk, store).tables:
+        for chunk in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():
+            live = dict(zip(chunk.keys, chunk.values, strict=True)) | live
+    prefix = ROWS + command.SEPARATOR
+    return frozenset(key.removeprefix(prefix) for key in live if key.startswith(prefix) and live[key])

@@ -1,0 +1,75 @@
+"""Faults that the product has had. The campaign must find each of them when it is planted again."""
+
+import contextlib
+from typing import NamedTuple
+
+from tests.campaigns.mutations.plant import Mutation, planted
+
+
+class Fault(NamedTuple):
+    """With these patches, the seed breaks one of these `rules` of checker.py."""
+
+    seed: int
+    rules: tuple[str, ...]
+    patches: list[Mutation]
+
+    @contextlib.contextmanager
+    def planted(self):
+        with contextlib.ExitStack() as stack:
+            for patch in self.patches:
+                stack.enter_context(planted(patch))
+            yield
+
+
+def _patch(where, old, new):
+    module, _, function = where.partition(":")
+    return Mutation(where, f"neumann.{module}", function, old, new)
+
+
+FAULTS = {
+    "protected-on-a-retired-timeline": Fault(
+        0, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
+    ),
+    "close-trusts-a-parent-that-is-elsewhere": Fault(
+        0,
+        ("lost",),
+        [
+            _patch(
+                "protection.probe:_ancestors_reach",
+                "    while len(",
+                "    return len(history.records) > 1\n    while len(",
+            )
+        ],
+    ),
+    "write-during-a-restore-vanishes": Fault(
+        0, ("lost",), [_patch("archive.timelines:conflicts", "= fork.is_marked", "= False")]
+    ),
+    "two-first-starts-spoil-the-repository": Fault(
+        0, ("lost",), [_patch("archive.claim:acquire", "return winner", "return own")]
+    ),
+    "killed-first-start-blocks-all-starts": Fault(
+        0, ("refused",), [_patch("archive.claim:unused_history", "if claim.is_first_start", "if False")]
+    ),
+    "return-after-an-idle-run-blocks-restores": Fault(
+        0,
+        ("refused",),
+        [
+            _patch(
+                "embedded.leftover:_is_left_behind",
+                "return True",
+                "return any(has_writes(archive, fork.timeline) for fork in split.theirs)",
+            )
+        ],
+    ),
+    "stray-copy-replaces-production": Fault(
+        0, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
+    ),
+    "one-fast-clock-blocks-restores": Fault(
+        0,
+        ("lost", "refused"),
+        [_patch("restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
+    ),
+    "token-outlives-its-time-without-a-volume": Fault(
+        0, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
+    ),
+}

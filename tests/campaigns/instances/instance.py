@@ -1,0 +1,148 @@
+"""One run of the application on a machine. embedded/lifecycle.py makes every decision of it."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from functools import partial
+
+from neumann.embedded import lifecycle
+from neumann.env import local
+from neumann.errors import NeumannError, Unavailable
+from neumann.format import command
+from neumann.node import operations, restoring
+from neumann.node.node import Node
+from neumann.protection import Protection, jobs
+from tests.campaigns.instances.blocking import PausingThread, in_worker
+from tests.campaigns.instances.bucket import DATA_DIR, ROWS, TOKENS, Link
+from tests.campaigns.sim.loop import ProcessDied
+
+
+class Workers:
+    """The helper processes of an instance. They reach the repository through its link."""
+
+    def __init__(self, instance, others):
+        self._instance = instance
+        self._others = others
+        self.close = others.close
+
+    async def run(self, function, params, *, is_idle=False):
+        module = {jobs.__name__: jobs, restoring.__name__: restoring}.get(function.partition(":")[0])
+        if module is None:
+            return await self._others.run(function, params, is_idle=is_idle)
+        instance = self._instance
+        await asyncio.sleep(instance.random.uniform(0.02, 0.4))
+        return await in_worker(instance.process, partial(module.perform, instance.file_env(), params))
+
+
+class Instance:
+    """A lifecycle.Process, and the calls of its application. A call returns its error, or None."""
+
+    has_successor = False
+
+    def __init__(self, machine, bucket, random):
+        self.machine = machine
+        self.name = machine.name
+        self.random = random
+        self.link = Link(bucket.objects, random)
+        self.stop = asyncio.Event()
+        self.timeline = ""
+        self.process = machine.power_on()
+        self._bucket = bucket
+        self._node = None
+        self._is_serving = False
+        machine.disk.make_dirs(local.run_directory(DATA_DIR))
+        config = replace(machine.config, backup=replace(machine.config.backup, protect=bucket.location))
+        self._run = asyncio.ensure_future(self._main(config))
+
+    async def _main(self, config):
+        try:
+            await self.process.call(lifecycle.run(self, config, restore_if_missing=True, may_compare=True))
+        except (NeumannError, ProcessDied) as error:
+            return error
+        return None
+
+    # --- lifecycle.Process ---------------------------------------------------------------------------
+
+    def file_env(self):
+        return self._bucket.file_env(self.machine.disk, self.machine.clock, self.link, self.random)
+
+    def io_thread(self, name):
+        return PausingThread(self.process)
+
+    @contextlib.asynccontextmanager
+    async def running(self, config):
+        """Does what server/running.py does, without the servers."""
+        plain = self.machine.env(self.process)
+        env = replace(
+            plain,
+            backends=self.file_env().backends,
+            jobs=Workers(self, plain.jobs),
+            io_thread=lambda name: (self if name in ("protect", "formation", "node") else plain).io_thread(
+                name
+            ),
+        )
+        node = self._node = await Node.start(config, env, bootstrap=True)
+        try:
+            Protection(node).start()
+            yield node
+            await node.hand_over()
+        finally:
+            if self.process.is_alive:
+                await node.stop()
+
+    async def serve(self):
+        replica = self._node.replica
+        self.timeline = str(replica.identity.timeline)
+        self._is_serving = True
+        await self.stop.wait()
+        assert not self._node.failed.done(), self._node.failed.result()
+        replica.protector.hurry(replica.raft.last.index)
+
+    # --- the application -----------------------------------------------------------------------------
+
+    async def open(self):
+        while not self._is_serving:
+            if self._run.done():
+                return self._run.result()
+            await asyncio.sleep(0.01)
+        return None
+
+    async def close(self):
+        self.stop.set()
+        return await self._run
+
+    async def put(self, key, expires_in):
+        """Write a row, and with `expires_in` a token of the same key."""
+        value = command.pack_value(key * self.random.choice((1, 1, 500)))
+        batch = [(command.PUT, ROWS, key, None, value)]
+        if expires_in:
+            batch += [(command.PUT, TOKENS, key, None, value), command.expiry_record(TOKENS, key, expires_in)]
+        await self.process.call(self._node.write(command.encode_batch(batch)))
+
+    async def keys(self, table):
+        rows, _ = await self.process.call(self._node.scan(table))
+        return {row[0] for row in rows}
+
+    async def status(self):
+        return await self.process.call(self._node.status())
+
+    async def wait_protected(self, timeout_s):
+        """Repeats the operation as the client does."""
+        reply = {"index": 0, "problem": "the leader has not confirmed the upload"}
+        try:
+            async with asyncio.timeout(timeout_s):
+                while reply["problem"]:
+                    reply = await self.process.call(
+                        operations.wait_protected(self._node.replica, reply["index"])
+                    )
+        except TimeoutError:
+            return Unavailable(reply["problem"])
+        except NeumannError as error:
+            return error
+        return None
+
+    def end(self, *, loses_power=False):
+        """End the process at once. Its disk goes first, so that no `finally` block can change it."""
+        machine = self.machine
+        machine.disk = machine.disk.crash(self.random) if loses_power else machine.disk.kill()
+        self.process.kill()

@@ -1,0 +1,226 @@
+"""A seed is a series of episodes. No instance runs between two of them."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from neumann.archive.targets import Target, TargetKind
+from neumann.backends import s3
+from neumann.backup import verify
+from neumann.errors import RefusedByState, WrongHistory
+from tests.campaigns.instances.blocking import pause
+from tests.campaigns.instances.bucket import Bucket
+from tests.campaigns.instances.checker import require
+from tests.campaigns.instances.world import DAY_S, World
+from tests.campaigns.sim.loop import SimLoop
+from tests.support.memory_backend import OBJECT_STORE
+
+EPISODES = 9
+
+
+class Scenario:
+    def __init__(self, loop, seed):
+        self.random = Random(seed)
+        self.world = World(loop, self.random)
+        self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
+        self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
+
+    async def run(self):
+        world = self.world
+        rare = [
+            self.killed_start,
+            self.outage,
+            self.overlap,
+            self.stray_copy,
+            self.late_upload,
+            self.rewind,
+            self.move,
+        ]
+        episodes = [self.single_run] * 3 + self.random.sample(rare, 3)
+        await self.random.choice((self.single_run, self.killed_start, self.overlap))()
+        for _ in range(EPISODES):
+            if self.chance(0.7):
+                self.follow_remedy()
+            gap_s = self.random.choice((0, 0, 0, 30, 4000, 3 * DAY_S, 40 * DAY_S))
+            world.clock.skew_ns += gap_s * 10**9
+            episode = self.random.choice(episodes)
+            world.note(f"episode {episode.__name__}", f"after {gap_s} s")
+            await episode()
+        self.follow_remedy()
+        world.checker.excuse = ""
+        world.lose_volume(world.machines[0])
+        await self.clean_run(world.machines[0])
+
+    def chance(self, probability):
+        return self.random.random() < probability
+
+    def free_machine(self):
+        machine = self.random.choice([one for one in self.world.machines if not one.is_up])
+        if self.chance(self.loss_rate):
+            self.world.lose_volume(machine)
+        return machine
+
+    def start(self, *, is_down=False):
+        return self.world.start(self.free_machine(), self.random.choice(self.skews_s), is_down=is_down)
+
+    async def work(self, instance):
+        world = self.world
+        is_reader = self.chance(0.3)
+        for _ in range(self.random.randint(1, 3)):
+            await asyncio.sleep(self.random.choice((0, 0.1, 2)) * self.random.random())
+            if not is_reader:
+                await world.write(instance)
+            if self.chance(0.35):
+                await world.wait_protected(instance)
+            elif self.chance(0.05):
+                await world.idle(instance)
+
+    async def finish(self, instance):
+        if self.chance(0.7):
+            await self.world.close(instance)
+            return
+        if self.chance(0.3):
+            instance.stop.set()
+        await asyncio.sleep(self.random.choice((0, 0.3, 2)) * self.random.random())
+        self.world.kill(instance)
+
+    async def clean_run(self, machine):
+        instance = self.world.start(machine)
+        if await self.world.open(instance):
+            await self.world.write(instance)
+            await self.world.wait_protected(instance)
+            await self.world.close(instance)
+
+    def follow_remedy(self):
+        while choices := self.world.bucket.latest().choices:
+            self.world.retire(self.random.choice(list(choices.values())))
+            require(self.world.bucket.latest().choices != choices, "remedy", f"{choices} still compete")
+
+    # --- episodes ------------------------------------------------------------------------------------
+
+    async def single_run(self, delay_s=0.0):
+        await asyncio.sleep(delay_s)
+        instance = self.start()
+        if await self.world.open(instance):
+            await self.work(instance)
+            await self.finish(instance)
+
+    async def killed_start(self):
+        """The process dies during `open`, or after one of its first uploads."""
+        instance = self.start()
+        uploads = self.random.randint(1, 4)
+        for _ in range(self.random.choice((self.random.randrange(100), 600))):
+            await asyncio.sleep(0.005)
+            if instance.link.requests["put"] >= uploads:
+                break
+        self.world.kill(instance)
+
+    async def outage(self):
+        """The repository is out of reach from the start or from a later moment, and may return."""
+        instance = self.start(is_down=self.chance(0.5))
+        if await self.world.open(instance):
+            await asyncio.sleep(self.random.choice((0, 2)))
+            instance.link.is_down = True
+            self.world.note("outage", instance.name)
+            await self.work(instance)
+            if self.chance(0.5):
+                instance.link.is_down = False
+                self.world.note("end of outage", instance.name)
+                await self.work(instance)
+            await self.finish(instance)
+
+    async def overlap(self):
+        spread_s = self.random.choice((0.01, 1, 4))
+        delays_s = [self.random.uniform(0, spread_s) for _ in range(self.random.choice((2, 2, 3)))]
+        await asyncio.gather(*map(self.single_run, delays_s))
+
+    async def stray_copy(self):
+        """A copy runs beside production, and an operator may retire the wrong one of the two."""
+        world = self.world
+        production = self.start()
+        if not await world.open(production):
+            return
+        await world.wait_protected(production)
+        await self.single_run()
+        if self.chance(0.4):
+            try:
+                world.retire([production.timeline])
+            except (RefusedByState, WrongHistory) as error:  # one of the two has uploaded nothing
+                world.note("failed retirement", error)
+        await self.random.choice((world.idle, self.work))(production)
+        await self.finish(production)
+        if self.chance(0.5):
+            await self.clean_run(production.machine)
+
+    async def late_upload(self):
+        """The last upload of a killed instance arrives when its successor has started. That is an overlap."""
+        world = self.world
+        old = self.start()
+        if not await world.open(old):
+            return
+        await self.work(old)
+        old.link.slow_uploads = ""
+        await world.write(old)
+        await asyncio.sleep(1.5)
+        world.kill(old)
+        successor = asyncio.ensure_future(self.single_run())
+        await asyncio.sleep(self.random.uniform(0.01, 4))
+        world.checker.allow_conflict("overlap")
+        old.link.deliver_late()
+        world.step("late upload", old.name)
+        await successor
+
+    async def rewind(self):
+        """An operator restores the state before the last run, and starts the application on it."""
+        world = self.world
+        earlier = world.bucket.latest()
+        await self.single_run()
+        if earlier.refusal or world.checker.excuse:
+            return
+        machine = self.free_machine()
+        restored = world.bucket.restore(
+            machine.disk, Target(TargetKind.INDEX, f"index {earlier.index}", index=earlier.index)
+        )
+        if restored.refusal:  # retention may have passed that index
+            world.note("failed restore", restored.refusal)
+            return
+        world.checker.restored(machine.name, restored.rows)
+        world.step("restore", machine.name, restored.timeline, restored.index)
+        await self.clean_run(machine)
+
+    async def move(self):
+        """A restored store moves to an empty repository, where its first backup is slow to arrive."""
+        world = self.world
+        self.follow_remedy()
+        for machine in world.machines:
+            world.lose_volume(machine)
+        machine = self.free_machine()
+        await self.clean_run(machine)
+        world.checker.moved(Bucket(f"{world.bucket.location}-new", OBJECT_STORE, world.clock))
+        instance = world.start(machine)
+        instance.link.slow_uploads = ".table"
+        if await world.open(instance):
+            await self.work(instance)
+            await self.finish(instance)
+        await self.clean_run(machine)
+
+
+def simulate(seed):
+    """Run one seed and return its World. An error has the last events as a note."""
+    with SimLoop() as loop, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(verify, "sleep", pause)
+        patch.delattr(s3, "connect")  # code that bypasses its Env must fail, and not reach a real service
+        scenario = Scenario(loop, seed)
+        world = scenario.world
+        try:
+            loop.run(scenario.run(), limit_s=3600)
+        except Exception as error:
+            error.add_note("\n".join(world.events[-40:]))
+            error.add_note(f"repeat it: scripts/campaign instances --seeds {seed} --log")
+            raise
+        finally:
+            for machine in world.machines:
+                if machine.is_up:
+                    machine.exit()  # ends its paused work
+        return world
