@@ -2,7 +2,7 @@
 
 An application without a volume may return to a machine that still has its old directory. Serving that would
 hide the writes that were made elsewhere, and fork the history. A directory is replaced only if that loses
-nothing but what an operator has discarded. Indexes and records decide that, never clocks. Neither a stray
+nothing but what an operator has discarded. Indexes and records decide that, not clocks. Neither a stray
 writer nor an outage keeps the application down.
 """
 
@@ -211,7 +211,7 @@ def _compare_in_cluster(
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
-    if _has_run_beside_a_rival(split, archive, rivals):
+    if _has_run_beside_a_rival(split, own, archive, rivals):
         cause = "it ran while another instance used the repository"
     elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive):
         return Leftover.OUTDATED
@@ -261,15 +261,16 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
     return bool(split.ours) and has_writes(archive, split.common, after_index=split.ours[0].fork_index)
 
 
-def _has_run_beside_a_rival(split: _Split, archive: Catalog, rivals: set[str]) -> bool:
+def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
     """A rival that an operator has retired no longer counts, unless `latest` continues it."""
     live = {*archive.histories} - {*archive.retired} | {fork.timeline for fork in split.theirs}
     if not rivals.isdisjoint(map(str, live)):
         return True
     if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
         return False
-    # Release 0.4 recorded no rivals. But each start and clean stop uploads an entry, which the fork lacks.
-    return _last_index(archive, split.common) > split.theirs[0].fork_index
+    # Release 0.4 recorded no rivals, so its forks keep its rule. Each start and clean stop logs an entry.
+    times = (own.scan(segment, bodies=False).last_time_ns for segment in own.newest_first(split.common))
+    return split.theirs[0].time_ns < next(filter(None, times), 0)
 
 
 def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
