@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 import pickle
+import posixpath
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -180,7 +180,7 @@ def _node_options(directory: str) -> dict[str, Any]:
     merged: dict[str, Any] = {}
     for cache in settings.CACHES.values() if settings.configured else ():
         location = cache.get("LOCATION")
-        if not location or os.path.realpath(str(location)) != os.path.realpath(directory):
+        if not location or posixpath.realpath(str(location)) != posixpath.realpath(directory):
             continue
         for name, value in cache.get("OPTIONS", {}).items():
             if name not in _PER_CACHE and str(merged.setdefault(name, value)) != str(value):

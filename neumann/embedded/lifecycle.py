@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from neumann.archive.targets import LATEST
 from neumann.backup.access import opened_in
@@ -72,7 +72,7 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
         raise empty_beside_backups(config)
 
 
-async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, object]) -> None:
+async def unless_stopped(stop: asyncio.Event, work: Awaitable[object]) -> None:
     """Wait for `work`, but cancel it when `stop` is set."""
     tasks = [asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -104,7 +104,7 @@ async def _run_node(process: Process, config: Config) -> bool:
 async def _on_files(process: Process, work: Callable[[Env], _T]) -> _T:
     """Each call has its own thread, because one that was cancelled may still be blocked."""
     thread = process.io_thread("leftover")
-    result = await thread.run(partial(work, process.file_env()))
+    result: _T = await thread.run(partial(work, process.file_env()))
     thread.close()
     return result
 
