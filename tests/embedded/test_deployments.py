@@ -235,20 +235,32 @@ def test_deleted_sockets_are_created_again_by_the_same_node(tmp_path):
 
 
 @pytest.mark.parametrize("node", ["running", "killed"])
-def test_a_store_that_another_application_has_open_is_not_replaced(tmp_path, node):
+def test_an_empty_store_that_another_application_has_open_is_restored(tmp_path, node):
     data, repository = tmp_path / "data", tmp_path / "repo"
     with neumann.sync.open(tmp_path / "other", protect=repository) as other:
         other.put("t", "k", 1)
-    with App(data, shared=True).opened() as app:  # without rows, the directory would count as empty
+    with App(data, shared=True).opened() as app:
         if node == "killed":
             app.freeze()
             os.kill(node_pid(data), signal.SIGKILL)
         with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:
-            assert new.get("t", "k") is None and not list(data.glob("aside/*"))
+            assert new.get("t", "k").value == 1
             app.process.kill()
-    until(lambda: not is_running(data), "the node process has stopped")
-    with neumann.sync.open(data, protect=repository, restore_if_missing=True) as alone:
-        assert alone.get("t", "k").value == 1
+
+
+def test_a_store_that_another_worker_has_open_is_not_replaced(tmp_path):
+    data = tmp_path / "data"
+    settings = {"protect": str(tmp_path / "repo"), "restore_if_missing": True}
+    with App(data, **settings).opened() as app:
+        app("db.put('t', 'k', 1)")
+        app("db.wait_protected()")
+        app.freeze()
+        os.kill(node_pid(data), signal.SIGKILL)
+        with neumann.sync.open(tmp_path / "stray", **settings) as stray:
+            stray.delete("t", "k")
+        with neumann.sync.open(data, **settings) as new:
+            assert new.get("t", "k").value == 1 and not list(data.glob("aside/*"))
+            app.process.kill()
 
 
 @pytest.mark.slow
@@ -263,8 +275,10 @@ def test_beside_an_application_of_0_3_0(tmp_path):
         with pytest.raises(Unavailable):
             neumann.sync.open(data, shared=True, node_id="typo")
         assert old("db.get('t', 'k')") is None and node_pid(data) == first
-        with neumann.sync.open(data, protect=repository, restore_if_missing=True):
+        with neumann.sync.open(data, shared=True):
             assert old("db.get('t', 'k')") is None and node_pid(data) != first
+        with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:
+            assert new.get("t", "k").value == 1
         old("db.close()")
 
 

@@ -53,7 +53,7 @@ async def test_a_shared_store_from_open_to_close(tmp_path, monkeypatch):
     with pytest.raises(Unavailable):
         await db.get("t", "k")
     await db.close()
-    async with neumann.open(data) as plain:  # the directory is free when close returns
+    async with neumann.open(data, shared=False) as plain:  # the directory is free when close returns
         assert isinstance(plain, neumann.EmbeddedStore) and (await plain.get("t", "k")).value == 1
 
 
