@@ -45,7 +45,6 @@ from neumann.server.access import (
     METHODS,
     OWNER,
     Access,
-    Caller,
     host_of,
     methods_for,
     refusal,
@@ -444,7 +443,7 @@ class _Connection(asyncio.Protocol):
             raise Forbidden(f"{method} of {params[:1]!r:.80} came with the certificate of {self._name}")
         match method, params:
             case "hello", (int() as version, _, cluster_id, timeline):
-                hello = _hello(self._node, self._caller, version, cluster_id, timeline)
+                hello = _hello(self._node, version, cluster_id, timeline, is_anonymous=not self._caller.may)
                 # A sync client's optional second connection must not lock out other clients.
                 has_spare = len(self._server.connections) <= self._node.config.limits.connections_max // 4
                 return hello | {"has_spare_connections": has_spare}
@@ -468,14 +467,16 @@ class _LocalConnection(_Connection):
         """A token has no effect."""
 
 
-def _hello(node: Node, caller: Caller, version: int, cluster_id: object, timeline: object) -> dict[str, Any]:
+def _hello(
+    node: Node, version: int, cluster_id: object, timeline: object, *, is_anonymous: bool = True
+) -> dict[str, Any]:
     """This node's identity and limits. Refuses a client that knows another cluster or timeline (R11)."""
     if version != rpc.PROTOCOL_VERSION:
         text = f"protocol version {version}; this server speaks {rpc.PROTOCOL_VERSION}"
         raise FormatTooNew(text, remedy="use a client of this server's release")
     replica = node.replica
     if replica is None:
-        raise node.host.not_serving(is_anonymous=not caller.may)
+        raise node.host.not_serving(is_anonymous=is_anonymous)
     own = replica.identity
     if cluster_id is not None and cluster_id != own.cluster_id:
         raise WrongHistory(
