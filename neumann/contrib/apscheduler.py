@@ -10,9 +10,9 @@ So a loaded job remembers what was read, and the store applies only the differen
 from __future__ import annotations
 
 import pickle
-import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import Any
 
@@ -58,14 +58,6 @@ class _LoadedJob(Job):  # type: ignore[misc]
     pickled: bytes
 
 
-class _Wakeup(threading.local):
-    """The due jobs that this thread is starting, by id. APScheduler begins a wakeup with `get_due_jobs`,
-    records each run with `update_job` or `remove_job`, and ends with `get_next_run_time`."""
-
-    def __init__(self) -> None:
-        self.jobs: dict[str, _LoadedJob] = {}
-
-
 class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
     """Keeps jobs in one table of a sync store, which the caller opens and closes."""
 
@@ -73,7 +65,9 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         super().__init__()
         self._db = db
         self._table = table
-        self._wakeup = _Wakeup()
+        self._starting: ContextVar[dict[str, _LoadedJob]] = ContextVar("starting")
+        """The due jobs that this thread is starting, by id. APScheduler begins a wakeup with `get_due_jobs`,
+        records each run with `update_job` or `remove_job`, and ends with `get_next_run_time`."""
         self._unloadable: dict[str, int] = {}
         """The revision of each job that this process has failed to load, by id."""
 
@@ -87,11 +81,11 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         rows = self._db.get_many(self._table, entries)
         # Another process may have removed, paused or rescheduled a job since the scan.
         jobs = self._load_all(row for row in rows if row and row.value["due"] == entries[row.key])
-        self._wakeup.jobs = {job.id: job for job in jobs}
+        self._starting.set({job.id: job for job in jobs})
         return jobs
 
     def get_next_run_time(self) -> datetime | None:
-        self._wakeup.jobs = {}
+        self._starting.set({})
         for row in self._db.scan(self._table, prefix=key("due"), limit=len(self._unloadable) + 1):
             # A job that cannot be loaded stays due, and would wake the scheduler without a pause.
             if row.revision > self._unloadable.get(split_key(row.key)[2], 0):
@@ -110,7 +104,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
             raise ConflictingIdError(job.id) from None
 
     def update_job(self, job: Job) -> None:
-        records_run = self._wakeup.jobs.get(job.id) is job
+        records_run = self._starting.get({}).get(job.id) is job
         for row in self._attempts(job.id):
             if records_run and self._has_changed(job, row, {"next_run_time"}):
                 return  # another process has paused or rescheduled the job
@@ -121,7 +115,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
             job.pickled = pickle.dumps(job.__getstate__())
 
     def remove_job(self, job_id: str) -> None:
-        finished = self._wakeup.jobs.pop(job_id, None)
+        finished = self._starting.get({}).pop(job_id, None)
         for row in self._attempts(job_id):
             if finished is not None and self._has_changed(finished, row, _WORK):
                 return None  # as if the job had been added again after its last run
@@ -129,7 +123,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
                 return self._write(job_id, row, None)
 
     def remove_all_jobs(self) -> None:
-        self._wakeup.jobs = {}
+        self._starting.set({})
         for row in self._db.scan(self._table, prefix=key("job")):
             with suppress(JobLookupError):
                 self.remove_job(split_key(row.key)[1])
