@@ -306,7 +306,8 @@ def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list
 
 def entry_points() -> frozenset[str]:
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
-    return frozenset(target.partition(":")[0] for target in scripts.values())
+    in_image = re.findall(r'"-m", "(neumann[\w.]+)"', (ROOT / "Dockerfile").read_text())
+    return frozenset(target.partition(":")[0] for target in scripts.values()).union(in_image)
 
 
 # --- the tree obeys ------------------------------------------------------------------------------
