@@ -122,6 +122,6 @@ def test_the_lock_of_an_old_table_file_is_extended(minio):
     client.put_object_retention(
         **table, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": now + timedelta(1)}
     )
-    script = DEPLOY.parent / "periodic/extend-locks"
+    script = DEPLOY / "extend-locks"
     must([script, "--endpoint-url", minio.environ["AWS_ENDPOINT_URL"]], minio.environ)
     assert client.get_object_retention(**table)["Retention"]["RetainUntilDate"] > now + timedelta(21)
