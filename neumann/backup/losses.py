@@ -17,7 +17,7 @@ from neumann.archive.catalog import Catalog
 from neumann.backup.repository import LOG, Backup, RepositoryFiles
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names
-from neumann.restore.path import Snapshot, Survey, empty_snapshots, latest_refusal, windows
+from neumann.restore.path import Snapshot, Survey, all_windows, empty_snapshots, latest_refusal
 from neumann.snapshot.publish import table_path
 
 _NAME = "losses"
@@ -124,8 +124,9 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
     bases = [one for one in bases if one.manifest.snapshot_id not in lost] + empty_snapshots(
         catalog, bases, 1
     )
+    by_timeline = all_windows(catalog, bases)
     recoverable = {
-        str(lineage.timeline): windows(catalog, bases, lineage.history)
+        str(lineage.timeline): by_timeline[lineage.timeline]
         for lineage in log.lineages
         if str(lineage.timeline) in log.recoverable
     }

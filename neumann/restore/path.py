@@ -16,6 +16,7 @@ accepts (R14).
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -651,8 +652,9 @@ def survey(
             refused = refused or error
     named = {error.message for error in log.problems}
     unreachable = [refused] if refused is not None and refused.message not in named else []
+    by_timeline = all_windows(catalog, snapshots)
     recoverable = {
-        str(lineage.timeline): windows(catalog, snapshots, lineage.history)
+        str(lineage.timeline): by_timeline[lineage.timeline]
         for lineage in lineages
         if lineage.timeline in own or lineage.history == latest
     }
@@ -672,8 +674,58 @@ def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -
 def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> list[Window]:
     """What can be restored along this lineage, oldest first."""
     stretches = timelines.stretches(history)
+    spans = _spans(catalog, stretches, _on_lineage(snapshots, stretches))
+    return [window for window in spans if window.last_index]
+
+
+def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
+    """The `windows` of every timeline. Each takes over those that begin before its parent did, so the log of
+    a long lineage is not followed again for each of its timelines."""
+    own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
+    for snapshot in snapshots:
+        own[snapshot.manifest.history.timeline].append(snapshot)
+    found: dict[Timeline, list[Window]] = {}
+    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
+        if len(history.records) > 2 and history.records[-2].base_index == history.records[-2].fork_index:
+            # Without an index jump, an index does not tell on which side of the fork a window begins.
+            lineage = timelines.stretches(history)
+            found[history.timeline] = _spans(catalog, lineage, _on_lineage(snapshots, lineage))
+            continue
+        stretches = [Stretch(history, history.base, timelines.NO_FORK)]
+        inherited: list[Window] = []
+        if len(history.records) > 1:
+            parent = catalog.histories[history.records[-2].timeline]
+            stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
+            inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
+        bases = [
+            snapshot._replace(position=(number, snapshot.manifest.point.index))
+            for number, stretch in enumerate(stretches)
+            for snapshot in own[stretch.timeline]
+            if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
+        ]
+        found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
+    return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
+
+
+def _continue_windows(
+    catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot], inherited: list[Window]
+) -> list[Window]:
+    """Add the windows on these stretches to those that begin before them. The last may reach into them."""
+    first = stretches[0]
+    if not inherited or inherited[-1].timeline != str(first.timeline):
+        return inherited + _spans(catalog, stretches, bases)
+    *closed, reaching = inherited
+    state = _empty(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
+    at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
+    continued, *later = _spans(catalog, stretches, [at_fork, *bases])
+    joined = continued._replace(first_index=reaching.first_index, first_time_ns=reaching.first_time_ns)
+    return [*closed, joined, *later]
+
+
+def _spans(catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot]) -> list[Window]:
+    """The windows that begin at these snapshots, including one that has only the empty initial state."""
     spans: list[tuple[Window, Position]] = []
-    for snapshot in sorted(_on_lineage(snapshots, stretches), key=lambda s: s.position):
+    for snapshot in sorted(bases, key=lambda s: s.position):
         if (spans and snapshot.position <= spans[-1][1]) or contradiction(catalog, snapshot.manifest):
             continue
         reach = follow_log(catalog, stretches, snapshot, Stop(), bodies=False)
@@ -685,7 +737,7 @@ def windows(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -
             reach.time_ns,
         )
         spans.append((window, (reach.number, reach.cursor.index)))
-    return [window for window, _ in spans if window.last_index]
+    return [window for window, _ in spans]
 
 
 def latest_refusal(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> NeumannError | None:

@@ -11,7 +11,7 @@ import pytest
 from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backup import expire, verify
 from neumann.backup.access import open_repository
-from neumann.backup.header_cache import known_files, remember_log
+from neumann.backup.header_cache import known_files, open_log, remember_log
 from neumann.backup.policy import DAY_NS, Keep
 from neumann.backup.repository import RepositoryFiles
 from neumann.backup.restoring import planned_in_scratch
@@ -19,7 +19,7 @@ from neumann.errors import Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.protection import expiry_schedule, jobs
-from neumann.restore.path import RecoveryPath
+from neumann.restore.path import RecoveryPath, all_windows, empty_snapshots, snapshots_in, windows
 from neumann.runtime import file_env
 from tests.support.bucket import LOCATION, Bucket, serving
 from tests.support.many_starts import put, run_job, write_log, write_starts
@@ -111,6 +111,21 @@ def test_a_restore_falls_back_to_skipped_backups_and_checks_cached_parts(tmp_pat
     part.write_bytes(data[:-1] + bytes([data[-1] ^ 0x55]))
     with pytest.raises(Corrupt):
         path_to(tmp_path)
+
+
+def test_the_windows_of_all_timelines_are_those_of_each(tmp_path):
+    ends = write_starts(tmp_path, 6)
+    write_log(tmp_path, ends[2], [put(-1)], names.PART)
+    repository = opened(tmp_path)
+    backups, _ = snapshots_in(repository.files, repository.snapshots)
+    for path in sorted(tmp_path.glob("wal/*")):
+        path.rename(tmp_path / "lost")
+        catalog = open_log(repository)
+        for kept in (backups, backups[::3], []):
+            bases = kept + empty_snapshots(catalog, kept, 1)
+            expected = {one: windows(catalog, bases, history) for one, history in catalog.histories.items()}
+            assert all_windows(catalog, bases) == expected, path
+        (tmp_path / "lost").rename(path)
 
 
 def test_verification_reads_the_history_files_that_a_restore_skips(tmp_path):
