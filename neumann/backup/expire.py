@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from neumann.backup import inventory, policy
 from neumann.backup.check_records import remove_checks
+from neumann.backup.expired import note_expired
 from neumann.backup.extent import forget_log
 from neumann.backup.header_cache import open_log, remember_log
 from neumann.backup.inventory import Inventory
@@ -141,6 +142,7 @@ def _execute(
             raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
         going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
+        note_expired(repository, catalog.names, going)
         forget_log(repository, catalog.names, {path.removeprefix(f"{names.WAL}/") for path in going})
         _remove_probe_caches(repository, again.contents, set(going))
         files, done = [path for path in going if path not in backups], 0

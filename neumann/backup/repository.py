@@ -2,6 +2,7 @@
 
     wal/                              the log: segments and history files, as `archive/` writes them
       <timeline>.retired              see retire.py
+      backups-only                    see archive/backups_only.py
     snapshots/<index>-<term>/         a backup, which exists once its manifest is written
       manifest  <digest>.table        on a file system, backups share table files through hard links
     tables/<digest>.table             in an object store: the table files of all backups, each once
@@ -13,7 +14,8 @@
       condemned/<token>               files marked for deletion: {"condemned": time, "files": [paths]}
       log/extent, headers, losses     see extent.py, header_cache.py and losses.py
       log/inventory, expiry           see inventory_cache.py and protection/expiry_schedule.py
-      copy/<digest of the target>     the last copy to another repository: see copy.py
+      log/expired, copy-watch         see expired.py and protection/copy_watch.py
+      copy/<digest of the target>     the last copy to another repository: see copy_records.py
       cluster/info, cluster/config    cluster-info, and the configuration without secrets
     records/claim/                    which cluster came first: see archive/claim.py
 

@@ -66,7 +66,8 @@ def labels_of(metric: str) -> set[str]:
 
 async def test_every_metric_is_one_that_a_node_has(tmp_path: Path) -> None:
     """The page of a real node that leads, is protected, has written and has counted its rows."""
-    config = replace(config_of(tmp_path), backup=BackupConfig(protect=f"{tmp_path}/repo", backup_every=0))
+    backup = BackupConfig(protect=f"{tmp_path}/repo", backup_every=0, copy_every=3600)
+    config = replace(config_of(tmp_path), backup=backup)
     async with one_node(config) as node:
         Protection(node).start()
         await node.write(put("a"))

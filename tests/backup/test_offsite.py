@@ -1,0 +1,228 @@
+"""A second site with its own retention, and copies that have only backups."""
+
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann import Repository
+from neumann.backends.router import Backends
+from neumann.backup import manage, retire
+from neumann.backup.copy import copy
+from neumann.backup.copy_records import successful_copies
+from neumann.backup.expire import WAIT_NS, expire
+from neumann.backup.policy import Keep
+from neumann.backup.repository import COPY, RepositoryFiles
+from neumann.env.disk import RealDisk
+from neumann.errors import Corrupt, NotFound, RefusedByState
+from neumann.format.times import time_text
+from tests.backup.months import DAY, Months, files_in
+from tests.support.cli import files, flip
+from tests.support.histories import T0
+from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
+
+SHORT = Keep(snapshot_days=2, full_days=2, weekly_days=2)
+
+
+@pytest.fixture
+def months(tmp_path):
+    return Months(tmp_path)
+
+
+@pytest.fixture
+def offsite(tmp_path):
+    (tmp_path / "offsite").mkdir()
+    return tmp_path / "offsite"
+
+
+def copy_now(months, target, **options):
+    return copy(months.repository(), months.repository(target), lambda: months.cluster.now_ns, **options)
+
+
+def expire_now(months, repository, keep):
+    """Mark, and delete an hour later."""
+    expire(repository, keep, lambda: months.cluster.now_ns, confirm=True)
+    return expire(repository, keep, lambda: months.cluster.now_ns + WAIT_NS, confirm=True).deleted
+
+
+def ids(repository):
+    return [backup.id for backup in repository.backups()]
+
+
+def rows_at(location, **target):
+    with Repository(location).open_at(**target) as past:
+        return {row.key: row.value for row in past.scan("t")}
+
+
+def rows_of_day(day):
+    return {f"k{one}": one for one in range(1, day + 1)} | {"last": day}
+
+
+@pytest.mark.timeout(600)
+def test_sixty_weekly_copies_transfer_nothing_twice_and_keep_a_year(months, offsite):
+    storage = Storage()
+    backends = Backends(RealDisk())
+    backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
+    source = months.repository()
+    target = RepositoryFiles(backends, "s3://memory/repo", b"t")
+    expected = {}
+    rows = {}
+    table_bytes = {}
+    moved_bytes = 0
+    for week in range(60):
+        months.day += 5
+        months.pass_days(2)
+        rows |= {f"k{day}": day for day in (months.day - 1, months.day)} | {"last": months.day}
+        newest = source.find("latest")
+        expected[newest.id] = dict(rows)
+        if week == 1:
+            pinned = manage.pin(source, newest.id).id
+        tables = (months.path / "snapshots" / newest.id).glob("*.table")
+        table_bytes |= {path.name: path.stat().st_size for path in tables}
+        done = copy(source, target, lambda: months.cluster.now_ns, backups_only=True)
+        assert done.ok and done.backups == (newest.id,) and not done.log_files
+        moved_bytes += done.moved_bytes
+        # As in a weekly job, each run deletes what the one before has marked.
+        expire(source, Keep(weekly_days=30), lambda: months.cluster.now_ns, confirm=True)
+        expire(target, Keep(), lambda: months.cluster.now_ns, confirm=True)
+    assert moved_bytes == sum(table_bytes.values())
+    assert len(ids(source)) < 16
+    expire_now(months, target, Keep())
+    assert set(ids(target)) == {pinned, *list(expected)[-53:]}
+    for key, data in storage.objects.items():
+        (offsite / key).parent.mkdir(parents=True, exist_ok=True)
+        (offsite / key).write_bytes(data)
+    for backup in ids(target):
+        assert rows_at(offsite, until_name=backup) == expected[backup]
+    assert rows_at(offsite, until="latest") == rows
+    assert Repository(offsite).verify("restore").ok
+
+
+def test_what_expired_at_the_target_is_not_transferred_again_but_what_was_lost_is(months, offsite):
+    months.pass_days(8)
+    copy_now(months, offsite)
+    deleted = expire_now(months, months.repository(offsite), SHORT)
+    assert {path.partition("/")[0] for path in deleted} == {"snapshots", "wal"}
+    kept = files_in(offsite)
+    done = copy_now(months, offsite)
+    assert done.ok and not done.moved_bytes and files_in(offsite) == kept
+    min(offsite.glob("wal/*.wal")).unlink()
+    shutil.rmtree(offsite / "snapshots" / ids(months.repository(offsite))[-1])
+    assert copy_now(months, offsite).ok and files_in(offsite) == kept
+    oldest = manage.pin(months.repository(), ids(months.repository())[-1]).id
+    assert copy_now(months, offsite).backups == (oldest,)
+    assert Repository(offsite).verify().ok
+
+
+def test_expired_files_return_if_a_restore_makes_latest_need_them(months, offsite):
+    months.pass_days(3, every=2)
+    index = months.cluster.log.last[0]
+    months.pass_days(6)
+    copy_now(months, offsite)
+    expire_now(months, months.repository(offsite), SHORT)
+    months.restore(index)
+    shutil.rmtree(months.path / "snapshots" / ids(months.repository())[0])
+    months.pass_days(1, every=100)
+    assert copy_now(months, offsite).ok
+    assert rows_at(offsite, until="latest") == rows_at(months.path, until="latest")
+
+
+@pytest.mark.parametrize("backups_only", [False, True])
+def test_a_copy_writes_only_its_record_at_the_source_and_cannot_change_its_mode(
+    months, offsite, backups_only
+):
+    months.pass_days(3, every=2)
+    before = files(months.path)
+    assert copy_now(months, offsite, backups_only=backups_only).ok
+    [(changed, _)] = files(months.path).items() ^ before.items()
+    assert changed.startswith("records/copy/")
+    [success] = successful_copies(months.repository())
+    assert (success.data_time_ns - T0) // DAY == (2 if backups_only else 3)
+    before = files(offsite)
+    with pytest.raises(RefusedByState):
+        copy_now(months, offsite, backups_only=not backups_only)
+    assert files(offsite) == before
+
+
+def test_only_a_verified_backup_is_copied(months, offsite):
+    months.pass_days(2)
+    older, newer = sorted(months.path.glob("records/check/*"))
+    newer.unlink()
+    assert copy_now(months, offsite, backups_only=True).backups == (ids(months.repository())[1],)
+    older.unlink()
+    with pytest.raises(RefusedByState):
+        copy_now(months, offsite, backups_only=True)
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+def test_a_failed_copy_keeps_the_last_success(months, offsite, is_from_earlier_release):
+    source = months.repository()
+    months.pass_days(1)
+    copy_now(months, offsite, backups_only=True)
+    if is_from_earlier_release:
+        [(name, record)] = source.read_records(COPY).items()
+        del record["success"]
+        source.write_record(COPY, name, record)
+    [success] = successful_copies(source)
+    months.pass_days(1)
+    next((months.path / "snapshots" / ids(source)[0]).glob("*.table")).unlink()
+    for _ in range(2):
+        assert not copy_now(months, offsite, backups_only=True).ok
+        assert successful_copies(source) == [success]
+
+
+@pytest.mark.parametrize("harm", ["table file", "manifest", "missing"])
+def test_latest_never_falls_back_to_an_older_backup_and_the_next_copy_repairs_it(months, offsite, harm):
+    for _ in range(2):
+        months.pass_days(1)
+        copy_now(months, offsite, backups_only=True)
+    newer, older = months.repository(offsite).backups()
+    name = "manifest" if harm == "manifest" else min(newer.tables - older.tables)
+    path = offsite / "snapshots" / newer.id / name
+    path.unlink() if harm == "missing" else flip(path, 20)
+    with pytest.raises(Corrupt):
+        rows_at(offsite, until="latest")
+    assert rows_at(offsite, until_name=older.id) == rows_of_day(1)
+    assert not Repository(offsite).verify().ok
+    assert Repository(months.path).copy_to(offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == rows_of_day(2)
+
+
+def test_latest_follows_a_restore_and_a_retirement(months, offsite):
+    source = months.repository()
+    months.pass_days(3)
+    copy_now(months, offsite, backups_only=True)
+    months.restore(source.backups()[-1].published.index)
+    months.pass_days(1)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == {"k1": 1, "k4": 4, "last": 4}
+    assert Repository(offsite).verify("restore").ok
+    retire.retire(source, str(months.cluster.manifest.history.timeline), months.cluster.now_ns)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == rows_of_day(3)
+
+
+def test_a_node_that_archives_in_the_copy_ends_the_mode(tmp_path, offsite):
+    source = Repository(tmp_path / "repo")
+    with neumann.sync.open(tmp_path / "first", protect=source.location) as db:
+        db.put("t", "copied", 1)
+        db.wait_protected()
+        db.backup(source.location)
+        assert source.verify().ok
+        assert source.copy_to(offsite, backups_only=True).ok
+        db.put("t", "lost", 2)
+    target = Repository(offsite)
+    assert target.verify("restore").ok
+    plan = target.restore(tmp_path / "dry", until="latest", dry_run=True)
+    assert any(plan.base in note and time_text(plan.time_ns, 0) in note for note in plan.notes)
+    with neumann.sync.open(tmp_path / "second", protect=offsite, restore_if_missing=True) as db:
+        db.put("t", "new", 3)
+    assert rows_at(offsite, until="latest") == {"copied": 1, "new": 3}
+    assert target.verify().ok
+    with pytest.raises(RefusedByState):
+        source.copy_to(offsite, backups_only=True)
+    for path in offsite.glob("wal/*.*"):
+        path.unlink()
+    with pytest.raises(NotFound):
+        rows_at(offsite, until="latest")
+    assert not target.verify().ok
