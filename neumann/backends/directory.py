@@ -271,8 +271,11 @@ class _FileUpload:
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
         with self._opened:
             self._file.sync()
-        verify(self._files.open(self._temporary))
-        self._files.rename(self._temporary, self._path)
+        try:
+            verify(self._files.open(self._temporary))
+            self._files.rename(self._temporary, self._path)
+        except FileNotFoundError:  # another writer of this file was faster, and took ours for a leftover
+            verify(self._files.open(self._path))
         self._files.sync_dir(posixpath.dirname(self._path))
 
     def abort(self) -> None:

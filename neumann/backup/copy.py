@@ -413,6 +413,7 @@ def _copy_backup(
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
     _remove_corrupt_tables(target, backup)
     made = upload.create(target, upload.Source(manifest, _Tables(source, path)), now_ns, intact=intact)
+    _remove_partial_tables(target, backup)
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
             raise problem
@@ -431,6 +432,16 @@ def _remove_corrupt_tables(target: RepositoryFiles, backup: Backup) -> None:
         except (ColdObject, FileNotFoundError):
             continue
         except Corrupt:
+            target.remove(f"{folder}/{name}")
+
+
+def _remove_partial_tables(target: RepositoryFiles, backup: Backup) -> None:
+    """Remove the temporary files that a killed copy left of table files that are now in place."""
+    folder = f"{names.SNAPSHOTS}/{backup.id}"
+    listed = target.files.list(f"{target.location}/{folder}")
+    stored = backup.tables.intersection(listed)
+    for name in listed:
+        if name.endswith(names.TEMPORARY) and name.removesuffix(names.TEMPORARY).rpartition(".")[0] in stored:
             target.remove(f"{folder}/{name}")
 
 

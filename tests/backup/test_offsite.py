@@ -17,6 +17,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from neumann.format.times import time_text
 from tests.backup.months import DAY, Months, files_in
+from tests.backup.steps import before_step
 from tests.support.cli import files, flip
 from tests.support.histories import T0
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
@@ -142,6 +143,23 @@ def test_a_copy_writes_only_its_record_at_the_source_and_cannot_change_its_mode(
     with pytest.raises(RefusedByState):
         copy_now(months, offsite, backups_only=not backups_only)
     assert files(offsite) == before
+
+
+def test_a_copy_that_is_overtaken_in_a_table_file_succeeds(months, offsite):
+    months.pass_days(1)
+    overtaken = []
+
+    def overtake():
+        if any(offsite.glob("snapshots/*/*.table.*.tmp")):
+            overtaken.append(copy_now(months, offsite, backups_only=True))
+
+    for step in range(10):
+        shutil.rmtree(offsite)
+        offsite.mkdir()
+        with before_step(step, overtake):
+            assert copy_now(months, offsite, backups_only=True).ok
+        assert rows_at(offsite, until="latest") == rows_of_day(1)
+    assert overtaken and all(done.ok for done in overtaken)
 
 
 def test_only_a_verified_backup_is_copied(months, offsite):
