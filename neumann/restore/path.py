@@ -686,11 +686,6 @@ def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timelin
         own[snapshot.manifest.history.timeline].append(snapshot)
     found: dict[Timeline, list[Window]] = {}
     for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
-        if len(history.records) > 2 and history.records[-2].base_index == history.records[-2].fork_index:
-            # Without an index jump, an index does not tell on which side of the fork a window begins.
-            lineage = timelines.stretches(history)
-            found[history.timeline] = _spans(catalog, lineage, _on_lineage(snapshots, lineage))
-            continue
         stretches = [Stretch(history, history.base, timelines.NO_FORK)]
         inherited: list[Window] = []
         if len(history.records) > 1:
