@@ -72,7 +72,7 @@ class Site:
         """`work(env, repository)` in a new process, as the library and the commands call it."""
         env = self.env(fault, now_ns)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(access, "file_env", lambda: env)
+            patch.setattr(access, "file_env", lambda backends: env)
             patch.setattr(verify, "sleep", lambda seconds: None)
             with access.opened(self.location, self.key_file) as (_, repository):
                 return work(env, repository)
