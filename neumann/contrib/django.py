@@ -17,6 +17,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 import neumann.sync
 from neumann.env import local
+from neumann.env.owner import path_text
 from neumann.errors import ConditionFailed, ConfigError, WrongHistory
 from neumann.format.command import EXPIRES_S_MAX
 
@@ -145,10 +146,10 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             self._db.delete(self._table, key, if_revision=if_revision)
 
 
-def _checked(location: object) -> str:
+def _checked(location: Any) -> str:
     """Refuse the address of a server. As a directory, it would give each machine its own sessions."""
-    if isinstance(location, os.PathLike):
-        return os.fsdecode(location)
+    if hasattr(location, "__fspath__"):
+        return path_text(location)
     if not isinstance(location, str) or not location.strip():
         problem = "is empty, or is not a single string or path"
     elif _ADDRESS.match(location.strip()) and not location.startswith(_CLUSTER):
