@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from neumann.archive.catalog import NO_END, Catalog, SegmentFile, gap
 from neumann.errors import ColdObject, Corrupt, NeumannError
-from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body
+from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -77,18 +77,33 @@ def _in_timeline(
 
 
 def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: Query) -> Iterator[Entry]:
-    data = catalog.read(segment)
-    offset = SEGMENT_HEADER_BYTES
     needles = [text.encode() for text in (query.table, query.key) if text is not None]
-    for header in catalog.headers(segment):
+    for frame in _frames(catalog, segment):
+        header = frame.header
         if header.last_index > last_index or 0 < query.to_ns < header.time_ns:
             return
-        frame = Frame(header, data[offset : offset + header.frame_bytes])
-        offset += header.frame_bytes
         if header.kind is Kind.DATA and header.time_ns >= query.from_ns:
             body = frame.body
             if all(needle in body for needle in needles):
                 yield from _in_frame(segment.timeline, header, decode_body(body) or (), query)
+
+
+def client_writes(catalog: Catalog, segment: SegmentFile) -> Iterator[FrameHeader]:
+    """The frames with a client's command, newest first. Any timeline repeats the deletions of expired rows by
+    itself, so those are left out."""
+    for frame in reversed(list(_frames(catalog, segment))):
+        if frame.header.kind is Kind.DATA:
+            commands = decode_body(frame.body)
+            if not commands or not all(map(is_expiry, commands)):
+                yield frame.header
+
+
+def _frames(catalog: Catalog, segment: SegmentFile) -> Iterator[Frame]:
+    data = catalog.read(segment)
+    offset = SEGMENT_HEADER_BYTES
+    for header in catalog.headers(segment):
+        yield Frame(header, data[offset : offset + header.frame_bytes])
+        offset += header.frame_bytes
 
 
 def _in_frame(

@@ -24,7 +24,7 @@ neither fenced nor retired conflicts in these cases:
 If the highest timeline only restored `latest` and took no write, it yields to a branch that has all writes.
 
 An entry has the time of its leader, and a timeline the time of its restore, which is never before the log
-that the restore saw. Only client entries count as writes; markers do not.
+that the restore saw. Markers are not writes. Deletions of expired rows count only in the last case.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from neumann.archive.catalog import Catalog
-from neumann.archive.search import Query, search
+from neumann.archive.search import Query, client_writes, search
 from neumann.archive.targets import Target, TargetKind
-from neumann.errors import BadInput, WrongHistory
+from neumann.errors import BadInput, ColdObject, Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.frame import Kind
 from neumann.format.history import History, HistoryRecord
@@ -251,8 +251,8 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = _FOREVER_NS) -
 
 
 def _may_have_writes(catalog: Catalog, timeline: Timeline, after_index: int, until_ns: int) -> bool:
-    """Like `has_writes`, but for the end of the log, a file that cannot be read counts as a write."""
-    if has_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
+    """Like `has_client_writes`, but for the end of the log, a file that cannot be read counts as a write."""
+    if has_client_writes(catalog, timeline, after_index=after_index, until_ns=until_ns):
         return True
     if until_ns < _FOREVER_NS:
         return False
@@ -296,7 +296,7 @@ def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
             starts = catalog.first_indexes(record.timeline)
             if last_index > kept and not (starts and starts[0] <= kept + 1):
                 return False  # the log that would tell has expired
-            return not has_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
+            return not has_client_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
         if not _is_idle_run(catalog, record):
             return False
         last_index = record.fork_index
@@ -388,8 +388,8 @@ def has_writes(
     after_ns: int = 0,
     until_ns: int = _FOREVER_NS,
 ) -> bool:
-    """Whether a client wrote on this timeline within these bounds. The lower ones are exclusive. Only what
-    the archive has, and can be read, counts."""
+    """Whether rows were written or expired on this timeline within these bounds. The lower ones are
+    exclusive. Only what the archive has, and can be read, counts."""
     last = until_index
     if until_ns < _FOREVER_NS:
         last = min(last, catalog.index_after(timeline, until_ns) - 1)
@@ -408,4 +408,37 @@ def has_writes(
             for header in catalog.headers(segment)
         ):
             return True
+    return False
+
+
+def has_client_writes(
+    catalog: Catalog,
+    timeline: Timeline,
+    *,
+    after_index: int,
+    until_index: int = NO_FORK,
+    until_ns: int = _FOREVER_NS,
+) -> bool:
+    """Like `has_writes`, but reads the entries to leave out the deletions of expired rows."""
+    if not has_writes(catalog, timeline, after_index=after_index, until_index=until_index, until_ns=until_ns):
+        return False
+    last = until_index
+    if until_ns < _FOREVER_NS:
+        last = min(last, catalog.index_after(timeline, until_ns) - 1)
+    try:
+        for segment in catalog.newest_first(timeline, last):
+            scan = catalog.scan(segment, bodies=False)
+            if scan.last.index <= after_index:
+                break
+            if not scan.entries:
+                continue
+            if catalog.is_corrupt(segment, catalog.scan(segment, bodies=True)):
+                return True
+            if any(
+                one.last_index > after_index and one.first_index <= until_index and one.time_ns <= until_ns
+                for one in client_writes(catalog, segment)
+            ):
+                return True
+    except (ColdObject, Corrupt):  # entries that cannot be read may be a client's
+        return True
     return False

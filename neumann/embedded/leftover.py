@@ -15,16 +15,15 @@ from typing import NamedTuple
 
 from neumann.archive import claim
 from neumann.archive.catalog import Catalog
-from neumann.archive.search import Query, search
+from neumann.archive.search import Query, client_writes, search
 from neumann.archive.targets import Target, TargetKind
-from neumann.archive.timelines import competitors, has_writes, lineage_of
+from neumann.archive.timelines import competitors, has_client_writes, has_writes, lineage_of
 from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
 from neumann.embedded import protection_note
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
-from neumann.format.frame import Kind
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
@@ -181,8 +180,8 @@ def _last_write(own: Catalog) -> LogPoint:
         scan = own.scan(segment, bodies=False)
         if own.problems or own.is_corrupt(segment, scan) or start not in (None, scan.last):
             raise Corrupt(f"{own.tail}: the log is corrupt or has a gap")
-        if scan.entries:
-            return next(one.end for one in reversed(own.headers(segment)) if one.kind is Kind.DATA)
+        if scan.entries and (write := next(client_writes(own, segment), None)) is not None:
+            return write.end
         start = segment.previous
     if start is None:
         raise Corrupt(f"{own.tail} holds no log")
@@ -326,7 +325,7 @@ def _may_have_writes(archive: Catalog, timeline: Timeline, after_index: int, unt
         or _last_index(archive, timeline) < until_index
     ):
         return True
-    return has_writes(archive, timeline, after_index=after_index, until_index=until_index)
+    return has_client_writes(archive, timeline, after_index=after_index, until_index=until_index)
 
 
 def _last_index(catalog: Catalog, timeline: Timeline) -> int:

@@ -196,6 +196,25 @@ def fence_key(record_key: str) -> str:
     return record_key + "/fence"
 
 
+def is_expiry(command: Command) -> bool:
+    """Whether this is a batch with which a leader expires a row (replica/expiry.py)."""
+    try:
+        op, _, _, _, session, _, rows = command
+        if op != BATCH or session:
+            return False
+        (first_op, table, key, condition, _), *rest = rows
+        if table != EXPIRY_TABLE:
+            return False
+        if first_op == PUT:
+            return not rest and bool(key.endswith(fence_key("")))
+        deletes_record = first_op == DELETE and condition is not None
+        return deletes_record and all(
+            row[0] == DELETE and (row[1] == EXPIRY_TABLE or expiry_key(row[1], row[2]) == key) for row in rest
+        )
+    except (AttributeError, IndexError, TypeError, ValueError):  # a leader writes no malformed command
+        return False
+
+
 def effective_records(ops: list[Operation], records: dict[int, Operation]) -> list[Operation]:
     """The expiry records to append to a batch. `records` has them by the position of their op in `ops`.
 

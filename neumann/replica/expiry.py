@@ -220,7 +220,7 @@ class Expiry:
     # --- deletes ---------------------------------------------------------------------------------
 
     def _expire(self, due: _Due, record: command.Expiring, revision: int) -> None:
-        """Delete a row and its record, which has this revision."""
+        """Delete a row and its record, which has this revision. `command.is_expiry` knows these batches."""
         _, _, key = due.address.partition(command.SEPARATOR)
         cleanup: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
         if record.origin is not None:

@@ -20,6 +20,7 @@ from neumann.format.names import Paths
 from neumann.restore.adopt import read_identity
 from neumann.runtime import file_env
 from tests.embedded.test_protect import keys
+from tests.embedded.test_without_a_volume import DAY_S, run_job
 from tests.support.apps import cluster_settings, node_pid, until
 
 
@@ -272,3 +273,12 @@ def test_the_restore_and_the_comparison_use_the_key():
         start("second", protect="encrypted")
     assert run("second", "2", **settings) == ["1", "2"]
     assert run("first", **settings) == ["1", "2"]
+
+
+def test_rows_that_expire_while_a_script_reads_do_not_make_a_directory_diverge(tmp_path):
+    write = "[db.increment('t', key, expires_in=3600) for key in ('once', 'twice', 'twice')]"
+    run_job(tmp_path, "B", write, ahead_s=-DAY_S)
+    run("C", "c")
+    with neumann.sync.open("B") as script:
+        assert keys(script) == ["a", "b"]
+    assert run("B") == ["a", "b", "c"]

@@ -8,7 +8,8 @@ from neumann.archive import timelines
 from neumann.archive.catalog import Catalog
 from neumann.archive.targets import LATEST, parse_target
 from neumann.errors import WrongHistory
-from neumann.format import names
+from neumann.format import command, names
+from neumann.format.frame import Kind
 from neumann.format.special import Ended
 from neumann.restore.execute import execute_plan
 from neumann.restore.plan import plan_restore
@@ -127,3 +128,18 @@ def test_a_restore_to_a_point_does_not_discard_a_sibling_that_it_never_saw(first
     write(automatic)
     chosen = start_chosen()
     assert refusal(first)["timelines"] == [own(automatic), own(chosen)]
+
+
+def test_the_deletion_of_an_expired_row_is_no_client_write(first):
+    def delete_with_record_of_token(key):
+        rows = [(command.EXPIRY_TABLE, command.expiry_key("t", "token")), ("t", key)]
+        batch = [(command.DELETE, *row, (command.REVISION, 1), None) for row in rows]
+        first.write(Kind.DATA, [command.encode_batch(batch)])
+        first.seal()
+
+    child = restore(first, "child")()
+    delete_with_record_of_token("token")
+    assert latest(first) == own(child)
+    delete_with_record_of_token("another row")
+    delete_with_record_of_token("token")
+    assert refusal(first)["timelines"] == [own(first), own(child)]
