@@ -202,7 +202,7 @@ def _yields_to(
         if not _is_idle_run(catalog, above.records[-1]):
             break
         above = catalog.histories[timeline]
-        is_equivalent = timeline not in ancestors and _last_choice(above) == _last_choice(highest)
+        is_equivalent = timeline not in ancestors and has_all_writes(catalog, above, highest)
         if is_equivalent and not conflicts(catalog, above, until_ns):
             return timeline
     return None
@@ -297,7 +297,8 @@ def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
             if last_index > kept and not (starts and starts[0] <= kept + 1):
                 return False  # the log that would tell has expired
             return not has_client_writes(catalog, record.timeline, after_index=kept, until_index=last_index)
-        if not _is_idle_run(catalog, record):
+        has_expired = record.base_index < last_index < NO_FORK and not catalog.first_indexes(record.timeline)
+        if has_expired or not _is_idle_run(catalog, record):
             return False
         last_index = record.fork_index
     return False

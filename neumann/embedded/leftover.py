@@ -257,7 +257,10 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
         return False
     if split.theirs:
         return True
-    return bool(split.ours) and has_writes(archive, split.common, after_index=split.ours[0].fork_index)
+    if not split.ours:
+        return False
+    last_index = _last_index(archive, split.common)
+    return _may_have_writes(archive, split.common, split.ours[0].fork_index, last_index)
 
 
 def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:

@@ -108,6 +108,8 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
         _start_archive(backend, history, is_new=is_new)
     elif backend.capabilities.directories and not is_new:
         raise ownership.not_mounted(backend.location, history.timeline)
+    elif history.records[-1].is_marked:
+        _refuse_stale_fork(backend, history)
     backend.probe(repair=True)
     _create_history(backend, history)
     backups_only.end(backend, names.WAL)
@@ -130,6 +132,35 @@ def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
         raise ownership.not_mounted(backend.location, history.timeline)
     if is_continuation:  # the first start ended before it had written its own
         _create_history(backend, claimed.history)
+
+
+def _refuse_stale_fork(backend: Backend, history: History) -> None:
+    """WrongHistory if the parent or a sibling has continued since this restore, and some of that log has
+    expired. No conflict would show its writes, so this timeline could become `latest` without them."""
+    fork = history.records[-1]
+    assert fork.parent is not None
+    listed = backend.list(names.WAL, after=after_index(fork.parent, 0))
+    starts: dict[Timeline, int] = {}
+    for timeline, first_index in sorted(filter(None, map(parse_name, listed))):
+        starts.setdefault(timeline, first_index)
+    if history.timeline in starts:  # it is not new here, and has only lost its history file
+        return
+    for timeline, first_index in starts.items():
+        if names.retired_name(timeline) in listed:
+            continue
+        key = key_of(names.history_name(timeline))
+        if timeline == fork.parent:
+            shared_index = fork.fork_index
+        elif timeline.counter == history.timeline.counter and (stored := backend.read(key)) is not None:
+            shared_index = history_format.decode(stored.data, backend.path(key)).base.index
+        else:
+            continue
+        if first_index > shared_index + 1:
+            raise WrongHistory(
+                f"timeline {timeline} in {backend.location} has continued since the restore that created "
+                f"timeline {history.timeline}, which may lack its writes",
+                remedy=f"restore latest again; or, to keep this state, {OWN_REPOSITORY}",
+            )
 
 
 def _create_history(backend: Backend, history: History) -> None:

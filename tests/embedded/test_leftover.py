@@ -11,6 +11,7 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.archive.catalog import Catalog
 from neumann.backends.keys import create_key_file
 from neumann.embedded.leftover import Leftover, compare, set_aside
 from neumann.embedded.options import config_of
@@ -282,3 +283,23 @@ def test_rows_that_expire_while_a_script_reads_do_not_make_a_directory_diverge(t
     with neumann.sync.open("B") as script:
         assert keys(script) == ["a", "b"]
     assert run("B") == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("writer", ["B", "sibling"])
+def test_a_restored_directory_that_starts_late_hides_no_write_whose_log_has_expired(writer):
+    neumann.Repository("repo").restore("late", until="latest")
+    with start(writer) as db:
+        db.put("t", "later", 1)
+        db.wait_protected()
+        db.backup(os.path.abspath("repo"))
+    run(writer)
+    archive = Catalog(RealDisk(), os.path.abspath("repo/wal"))
+    segments = archive.segments(max(archive.timelines))
+    written = max(one.first_index for one in segments if archive.scan(one, bodies=False).entries)
+    for segment in segments:
+        if segment.first_index <= written:
+            os.unlink(segment.path)
+    assert decision("late") is Leftover.OUTDATED
+    with pytest.raises(Unavailable), neumann.sync.open("late", protect="repo") as db:
+        db.put("t", "stale", 1)
+    assert run("new") == ["a", "b", "later"]

@@ -143,3 +143,17 @@ def test_the_deletion_of_an_expired_row_is_no_client_write(first):
     delete_with_record_of_token("another row")
     delete_with_record_of_token("token")
     assert refusal(first)["timelines"] == [own(first), own(child)]
+
+
+@pytest.mark.parametrize("idle_runs", [1, 2])
+def test_idle_runs_do_not_yield_if_the_log_of_an_earlier_write_has_expired(first, idle_runs):
+    start_late = restore(first, "late", hour=2, is_automatic=True)
+    writer = last = restore(first, "writer", is_automatic=True)()
+    write(writer)
+    for number in range(idle_runs):
+        last = restore(last, f"idle{number}", is_automatic=True)()
+    for segment in Catalog(DISK, first.archive).segments(writer.manifest.history.timeline):
+        Path(segment.path).unlink()
+    late = start_late()
+    write(late)
+    assert refusal(first)["timelines"] == [own(late), own(last)]
