@@ -7,13 +7,15 @@ repository could not tell that nothing is missing.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Callable
 
+from neumann.config import Config
 from neumann.env import local
 from neumann.env.files import read_file, write_durable
+from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, Unavailable
+from neumann.format.ids import Timeline
 from neumann.node.node import Node
 from neumann.protection import Protection
 
@@ -26,11 +28,10 @@ def require_last_upload(node: Node, *, retries: bool) -> Callable[[], None]:
     if not location or node.config.node.others or replica is None or len(replica.raft.voters) > 1:
         return lambda: None
     assert isinstance(protection, Protection)
-    disk, path = node.env.disk, f"{local.run_directory(node.paths.root)}/uploaded"
-    subject, known_index = f"{location} {replica.identity.timeline} ".encode(), 0
-    with contextlib.suppress(OSError, Corrupt, ValueError):  # without the note, nothing counts as uploaded
-        known_index = int(read_file(disk, path).removeprefix(subject))
-    protection.expect_last_upload(known_index, retries=retries)
+    disk = node.env.disk
+    timeline = replica.identity.timeline
+    path, subject = _note(node.config, timeline)
+    protection.expect_last_upload(uploaded_index(disk, node.config, timeline), retries=retries)
 
     def check() -> None:
         if cause := protection.missing_writes(replica):
@@ -49,3 +50,18 @@ def require_last_upload(node: Node, *, retries: bool) -> Callable[[], None]:
             log.warning("all writes are uploaded, but %s could not be written: %s", path, error)
 
     return check
+
+
+def uploaded_index(disk: Disk, config: Config, timeline: Timeline) -> int:
+    """How far the last successful `close` had uploaded this timeline. 0 without a readable note."""
+    path, subject = _note(config, timeline)
+    try:
+        return int(read_file(disk, path).removeprefix(subject))
+    except (OSError, Corrupt, ValueError):
+        return 0
+
+
+def _note(config: Config, timeline: Timeline) -> tuple[str, bytes]:
+    """The path of the note, and the text before its index."""
+    path = f"{local.run_directory(config.node.data_dir)}/uploaded"
+    return path, f"{config.backup.protect} {timeline} ".encode()

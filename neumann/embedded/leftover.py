@@ -21,7 +21,7 @@ from neumann.archive.timelines import competitors, has_client_writes, has_writes
 from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
-from neumann.embedded import protection_note
+from neumann.embedded import closing, protection_note
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format.history import History, HistoryRecord
@@ -78,7 +78,7 @@ def compare(env: Env, config: Config) -> Leftover:
                 with_histories(archive, repository.backups(with_records=False))
             clusters = archive.cluster_ids() or claim.owners(repository.backend)
             if not clusters or manifest.history.cluster_id in clusters:
-                return _compare_in_cluster(config, manifest, own, archive, seen_rivals.read(env.disk, paths))
+                return _compare_in_cluster(env.disk, config, manifest, own, archive)
             if is_empty:
                 return Leftover.EMPTY
     except (NeumannError, OSError) as error:
@@ -189,9 +189,10 @@ def _last_write(own: Catalog) -> LogPoint:
 
 
 def _compare_in_cluster(
-    config: Config, manifest: Manifest, own: Catalog, archive: Catalog, rivals: set[str]
+    disk: Disk, config: Config, manifest: Manifest, own: Catalog, archive: Catalog
 ) -> Leftover:
     history = manifest.history
+    rivals = seen_rivals.read(disk, Paths(config.node.data_dir))
     others = {*archive.histories, *archive.timelines} - {history.timeline}
     if not rivals and _never_held_a_row(manifest, own):
         is_behind = others or has_writes(archive, history.timeline, after_index=_last_write(own).index)
@@ -210,9 +211,10 @@ def _compare_in_cluster(
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
+    uploaded_index = closing.uploaded_index(disk, config, history.timeline)
     if _has_run_beside_a_rival(split, own, archive, rivals):
         cause = "it ran while another instance used the repository"
-    elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive):
+    elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive, uploaded_index):
         return Leftover.OUTDATED
     else:
         cause = "latest does not continue its state"
@@ -292,13 +294,16 @@ def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
     return not any(_may_have_writes(archive, *span) for span in zip(timelines, starts, ends, strict=True))
 
 
-def _was_undone(split: _Split, own: Catalog, archive: Catalog) -> bool:
-    """Whether the directory has uploaded all its writes, and an operator then chose a state without them."""
+def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: int) -> bool:
+    """Whether the directory has uploaded all its writes, and an operator then chose a state without them.
+    `uploaded_index` is from its last `close`, because the uploaded log may have expired."""
     if not split.theirs or split.theirs[0].follows_latest or split.theirs[0].reason == _UNMARKED_LATEST:
         return False
     timeline = split.history.timeline
     written = _last_write(own)
-    is_uploaded = written.index <= max(split.history.base.index, _last_index(archive, timeline))
+    is_uploaded = written.index <= max(
+        split.history.base.index, uploaded_index, _last_index(archive, timeline)
+    )
     return is_uploaded and not _is_contradicted(archive, timeline, written)
 
 

@@ -303,3 +303,15 @@ def test_a_restored_directory_that_starts_late_hides_no_write_whose_log_has_expi
     with pytest.raises(Unavailable), neumann.sync.open("late", protect="repo") as db:
         db.put("t", "stale", 1)
     assert run("new") == ["a", "b", "later"]
+
+
+def test_a_restore_to_an_earlier_time_stands_after_the_undone_log_has_expired():
+    run("B", "mistake")
+    neumann.Repository("repo").restore("C", until_index=1)
+    run("C", "c")
+    for name in os.listdir("repo/wal"):
+        if name.startswith("00000002-") and ".wal" in name:
+            os.unlink(f"repo/wal/{name}")
+    assert decision("B") is Leftover.OUTDATED
+    write_locally("B", "local")
+    assert decision("B") is Leftover.KEPT
