@@ -21,7 +21,7 @@ from neumann.format.names import Paths
 from neumann.restore.adopt import read_identity
 from neumann.runtime import file_env
 from tests.embedded.test_protect import keys
-from tests.embedded.test_without_a_volume import DAY_S, run_job
+from tests.embedded.test_without_a_volume import DAY_S, SHIFTED_CLOCK
 from tests.support.apps import cluster_settings, node_pid, until
 
 
@@ -277,12 +277,15 @@ def test_the_restore_and_the_comparison_use_the_key():
 
 
 def test_rows_that_expire_while_a_script_reads_do_not_make_a_directory_diverge(tmp_path):
-    write = "[db.increment('t', key, expires_in=3600) for key in ('once', 'twice', 'twice')]"
-    run_job(tmp_path, "B", write, ahead_s=-DAY_S)
+    with start("B") as db:
+        for key in ("once", "twice", "twice"):
+            db.increment("t", key, expires_in=3600)
     run("C", "c")
-    with neumann.sync.open("B") as script:
-        assert keys(script) == ["a", "b"]
-    assert run("B") == ["a", "b", "c"]
+    (tmp_path / "sitecustomize.py").write_text(SHIFTED_CLOCK)
+    script = "import neumann.sync\nwith neumann.sync.open('B') as db: assert len(list(db.scan('t'))) == 2"
+    tomorrow = os.environ | {"PYTHONPATH": str(tmp_path), "AHEAD_S": str(DAY_S)}
+    subprocess.run([sys.executable, "-c", script], env=tomorrow, check=True)
+    assert decision("B") is Leftover.OUTDATED
 
 
 @pytest.mark.parametrize("writer", ["B", "sibling"])
