@@ -34,6 +34,7 @@ class Link(Storage):
     def __init__(self, objects, random):
         super().__init__(objects, random=random)
         self.latency_s = random.choice((0.01, 0.05, 0.15))
+        self.first_upload_s = 0.0
         self.slow_uploads = None
         """The uploads whose key contains this text take minutes."""
 
@@ -54,6 +55,8 @@ class Link(Storage):
     def _delay_s(self, operation, key):
         if operation == "put" and self.slow_uploads is not None and self.slow_uploads in key:
             return 300.0
+        if operation == "put" and self.first_upload_s and not self.requests["put"]:
+            return self.first_upload_s
         if operation != "put" and self.random.random() < 0.8:  # most reads are fast, which keeps a seed short
             return 0.0
         return self.random.uniform(0.001, self.latency_s)

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from neumann.archive.targets import Target, TargetKind
+from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backends import s3
 from neumann.backup import verify
 from neumann.errors import RefusedByState, WrongHistory
@@ -16,7 +16,7 @@ from tests.campaigns.instances.world import DAY_S, World
 from tests.campaigns.sim.loop import SimLoop
 from tests.support.memory_backend import OBJECT_STORE
 
-EPISODES = 9
+EPISODES = 7
 
 
 class Scenario:
@@ -36,9 +36,11 @@ class Scenario:
             self.late_upload,
             self.rewind,
             self.move,
+            self.handover,
+            self.race,
         ]
-        episodes = [self.single_run] * 3 + self.random.sample(rare, 3)
-        await self.random.choice((self.single_run, self.killed_start, self.overlap))()
+        episodes = [self.single_run] * 2 + self.random.sample(rare, 3)
+        await self.random.choice((self.single_run, self.killed_start, self.race))()
         for _ in range(EPISODES):
             if self.chance(0.7):
                 self.follow_remedy()
@@ -101,7 +103,9 @@ class Scenario:
 
     async def single_run(self, delay_s=0.0):
         await asyncio.sleep(delay_s)
-        instance = self.start()
+        await self.use(self.start())
+
+    async def use(self, instance):
         if await self.world.open(instance):
             await self.work(instance)
             await self.finish(instance)
@@ -135,6 +139,26 @@ class Scenario:
         delays_s = [self.random.uniform(0, spread_s) for _ in range(self.random.choice((2, 2, 3)))]
         await asyncio.gather(*map(self.single_run, delays_s))
 
+    async def race(self):
+        """Two instances start at once, and each looks at the repository before the other's upload arrives."""
+        instances = [self.start(), self.start()]
+        for instance in instances:
+            instance.link.first_upload_s = self.random.uniform(0.3, 1.0)
+        await asyncio.gather(*map(self.use, instances))
+
+    async def handover(self):
+        """The old instance finishes its last request while its successor restores."""
+        world = self.world
+        old = self.start()
+        if not await world.open(old):
+            return
+        await world.wait_protected(old)
+        successor = asyncio.ensure_future(self.single_run())
+        await asyncio.sleep(self.random.uniform(0, 0.4))
+        await world.write(old)
+        await world.close(old)
+        await successor
+
     async def stray_copy(self):
         """A copy runs beside production, and an operator may retire the wrong one of the two."""
         world = self.world
@@ -148,9 +172,10 @@ class Scenario:
                 world.retire([production.timeline])
             except (RefusedByState, WrongHistory) as error:  # one of the two has uploaded nothing
                 world.note("failed retirement", error)
-        await self.random.choice((world.idle, self.work))(production)
+            await world.write(production)
+        await (world.idle if self.chance(0.7) else self.work)(production)
         await self.finish(production)
-        if self.chance(0.5):
+        if self.chance(0.8):
             await self.clean_run(production.machine)
 
     async def late_upload(self):
@@ -197,6 +222,9 @@ class Scenario:
             world.lose_volume(machine)
         machine = self.free_machine()
         await self.clean_run(machine)
+        if self.chance(0.7):
+            world.lose_volume(machine)
+            world.checker.restored(machine.name, world.bucket.restore(machine.disk, LATEST).rows)
         world.checker.moved(Bucket(f"{world.bucket.location}-new", OBJECT_STORE, world.clock))
         instance = world.start(machine)
         instance.link.slow_uploads = ".table"
