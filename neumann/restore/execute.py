@@ -123,7 +123,8 @@ def execute_plan(
         if swap.finish_or_undo(disk, paths.root):
             plan = _plan_again(env, plan)
         done = read_restored(env, paths)
-        if done is not None and done.fingerprint == plan.fingerprint and not request.again:
+        again = request.again or request.is_automatic  # a start restores only what it must replace
+        if done is not None and done.fingerprint == plan.fingerprint and not again:
             return RestoreReport(done, None, 0, 0.0, end_index=_log_end(disk, paths, done, bool(request.to)))
         refuse_changed(disk, paths, request.if_log_end)
         if request.to:

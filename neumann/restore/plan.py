@@ -150,7 +150,9 @@ class Plan:
         cluster_id = self.path.cut.history.cluster_id.hex()
         flags = (self.request.as_new_cluster, self.request.start_paused)
         words = (cluster_id, str(timeline), index, *flags, self.request.node_id)
-        return digest(repr(words).encode())
+        # An operator who undoes a run restores the state from which it began, and that is no repetition.
+        mark = b" automatic" if self.request.is_automatic else b""
+        return digest(repr(words).encode() + mark)
 
 
 def plan_restore(env: Env, request: Request) -> Plan:

@@ -97,13 +97,13 @@ class Checker:
 
     def _divergence(self, directory, link):
         latest = self.bucket.latest()
+        if directory.timeline in self._retired and not link.is_down:
+            return ""
         if directory.is_overtaken and directory.rows - latest.rows:
             return "writes that latest lacks"
         if directory.is_overtaken and link.is_down:
             return "a start during an outage"
-        if directory.was_in_conflict and (
-            not directory.timeline or directory.timeline not in (latest.timeline, *self._retired)
-        ):
+        if directory.was_in_conflict and (latest.refusal or directory.timeline != latest.timeline):
             return "an unresolved rival"
         return ""
 
