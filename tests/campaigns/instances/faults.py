@@ -28,10 +28,10 @@ def _patch(where, old, new):
 
 FAULTS = {
     "protected-on-a-retired-timeline": Fault(
-        0, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
+        27, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
     ),
     "close-trusts-a-parent-that-is-elsewhere": Fault(
-        0,
+        7,
         ("lost",),
         [
             _patch(
@@ -42,13 +42,13 @@ FAULTS = {
         ],
     ),
     "write-during-a-restore-vanishes": Fault(
-        0, ("lost",), [_patch("archive.timelines:conflicts", "= fork.is_marked", "= False")]
+        20, ("lost",), [_patch("archive.timelines:conflicts", "= fork.is_marked", "= False")]
     ),
     "two-first-starts-spoil-the-repository": Fault(
-        0, ("lost",), [_patch("archive.claim:acquire", "return winner", "return own")]
+        11, ("lost",), [_patch("archive.claim:acquire", "return winner", "return own")]
     ),
     "killed-first-start-blocks-all-starts": Fault(
-        0, ("refused",), [_patch("archive.claim:unused_history", "if claim.is_first_start", "if False")]
+        14, ("refused",), [_patch("archive.claim:unused_history", "if claim.is_first_start", "if False")]
     ),
     "return-after-an-idle-run-blocks-restores": Fault(
         0,
@@ -62,14 +62,14 @@ FAULTS = {
         ],
     ),
     "stray-copy-replaces-production": Fault(
-        0, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
+        7, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
     ),
     "one-fast-clock-blocks-restores": Fault(
-        0,
+        11,
         ("lost", "refused"),
         [_patch("restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
-        0, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
+        1, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
     ),
 }
