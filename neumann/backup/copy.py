@@ -64,6 +64,8 @@ from neumann.wal.segment_file import End, intact_frames, scan_part
 
 _Work = dict[str, Callable[[], int | None]]
 """Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""
+_FENCED = b"fenced at the source of this copy\n"
+"""The content of a `.retired` marker that no operator asked for: see `select_backups`."""
 
 
 class CopyResult(NamedTuple):
@@ -144,11 +146,9 @@ def copy(
     problems += unreadable
     problems += [corrupt[name] for name in sorted(corrupt.keys() - listed)]
     problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
-    retired_there = there.catalog.retired & here.catalog.histories.keys()
-    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
-        problems.append(_retired_only_there(source, target, timeline))
+    problems += _reconcile_markers(here, there, selection)
     newest = next((backup.id for backup in backups if backup.id in present), "")
-    if moved and not problems:
+    if (moved or there.catalog.retired) and not problems:
         there = Site.of(target, target.backups(with_records=False))
     data_ns = 0 if problems else newest_data_ns(there)
     record_copy(source, CopyRun(target.location, clock(), newest, data_ns), len(problems))
@@ -230,6 +230,22 @@ def _check_owner(
         if one.manifest is not None and digests.get(one.id) not in (None, layout_digest(one.manifest)):
             remedy = "give each cluster its own repository"
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
+
+
+def _reconcile_markers(here: Site, there: Site, selection: Selection) -> list[WrongHistory]:
+    """Return an error for each timeline that an operator has retired only at the target.
+
+    The marker of a fenced timeline outlives the log that showed the fence, until a restore continues from it.
+    """
+    errors = []
+    retired_there = there.catalog.retired & here.catalog.histories.keys()
+    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
+        path = f"{names.WAL}/{names.retired_name(timeline)}"
+        if there.repository.read(path) != _FENCED:
+            errors.append(_retired_only_there(here.repository, there.repository, timeline))
+        elif timeline in selection.current:
+            there.repository.remove(path)
+    return errors
 
 
 def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
@@ -347,7 +363,7 @@ def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) ->
     path = f"{names.WAL}/{name}"
     if target.read(path) is not None:
         return None
-    data = source.read(path) or b"fenced at the source of this copy\n"
+    data = source.read(path) or _FENCED
     target.write(path, data)
     return len(data)
 

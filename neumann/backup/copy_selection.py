@@ -31,11 +31,15 @@ class Site(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines."""
+    """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines.
+
+    `current` has the timelines that a backups-only copy must no longer treat as fenced.
+    """
 
     backups: set[str]
     log: list[str]
     retired: set[Timeline]
+    current: frozenset[Timeline] = frozenset()
 
 
 def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
@@ -75,7 +79,8 @@ def select_backups(source: Site, target: Site) -> Selection:
             wanted.add(backup.id)
     # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
     ended = {timeline for timeline, item in contents.timelines.items() if item.ended}
-    return Selection(wanted, [], ended - {record.timeline for record in latest.records})
+    current = frozenset(record.timeline for record in latest.records)
+    return Selection(wanted, [], ended - current, current)
 
 
 def select_all(source: Site, target: Site, listed: list[str], expired: Expired) -> Selection:

@@ -57,7 +57,7 @@ class Months:
             Check(backup.id, READ, time_ns + later_ns, "", timeline, backup.published.index, time_ns),
         )
 
-    def restore(self, index: int) -> None:
+    def restore(self, index: int, timeline: str = "") -> None:
         """Go back to this index, on a new timeline. Its first state is a backup too, and is not verified."""
         disk, old = RealDisk(), self.cluster
         wanted = Request(
@@ -66,6 +66,7 @@ class Months:
             "n1",
             "h1:7878",
             repo=str(self.path),
+            timeline=timeline,
             segment_bytes=SEGMENT_BYTES,
         )
         env = make_env(disk, old.wall_ns + SECOND)

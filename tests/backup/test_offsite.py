@@ -15,10 +15,13 @@ from neumann.backup.policy import Keep
 from neumann.backup.repository import COPY, RepositoryFiles
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
+from neumann.format import names
+from neumann.format.ids import Timeline
+from neumann.format.special import Ended
 from neumann.format.times import time_text
 from tests.backup.months import DAY, Months, files_in
 from tests.backup.steps import before_step
-from tests.support.cli import files, flip
+from tests.support.cli import files, flip, run_admin
 from tests.support.histories import T0
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
@@ -244,3 +247,48 @@ def test_a_node_that_archives_in_the_copy_ends_the_mode(tmp_path, offsite):
     with pytest.raises(NotFound):
         rows_at(offsite, until="latest")
     assert not target.verify().ok
+
+
+def abandon_a_fenced_timeline(months, offsite):
+    """Both sites get a backup of a timeline that is then fenced, and left by a restore. Returns its index."""
+    months.pass_days(1)
+    first = months.cluster.log.last[0]
+    months.restore(first - 1)
+    months.pass_days(1)
+    abandoned = months.cluster.log.last[0]
+    assert copy_now(months, offsite, backups_only=True).ok
+    months.cluster.write_special(Ended(Timeline(9, 9), "a test"))
+    months.cluster.seal()
+    months.restore(first)
+    assert copy_now(months, offsite, backups_only=True).ok
+    assert rows_at(offsite, until="latest") == rows_of_day(1)
+    return abandoned
+
+
+def test_copies_continue_after_the_log_of_a_fenced_timeline_has_expired(months, offsite):
+    abandon_a_fenced_timeline(months, offsite)
+    months.pass_days(5)
+    expire_now(months, months.repository(), SHORT)
+    assert not copy_now(months, offsite, backups_only=True).problems
+    assert rows_at(offsite, until="latest") == rows_at(months.path, until="latest")
+
+
+def test_copies_follow_a_restore_of_a_fenced_timeline(months, offsite):
+    index = abandon_a_fenced_timeline(months, offsite)
+    [marker] = offsite.glob("wal/*.retired")
+    months.restore(index, timeline=str(names.parse_retired(marker.name)))
+    assert not copy_now(months, offsite, backups_only=True).problems
+    assert rows_at(offsite, until="latest") == rows_of_day(2)
+
+
+def test_keep_weekly_days_sets_the_retention_of_the_target(months, offsite, monkeypatch):
+    for _ in range(4):
+        months.day += 6
+        months.pass_days(1)
+        copy_now(months, offsite, backups_only=True)
+    oldest = f"snapshots/{ids(months.repository(offsite))[-1]}"
+    target = Repository(offsite)
+    assert not target.expire(keep_days=1).marked
+    words = "expire", "--repo", offsite, "--keep-days", 1, "--keep-weekly-days", 15, "--confirm"
+    assert run_admin(words, {}, monkeypatch).code == 0
+    assert target.expire(keep_days=1, keep_weekly_days=15).waiting == (oldest,)
