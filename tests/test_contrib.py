@@ -249,3 +249,16 @@ def test_an_old_worker_keeps_the_job_of_a_new_release(workers, monkeypatch, capl
     assert len([record for record in caplog.records if record.exc_info]) == 1
     run_once(new, int)
     assert new.get_jobs() == []
+
+
+async def test_a_task_that_a_wakeup_started_can_remove_its_changed_job(workers):
+    """AsyncIOScheduler starts jobs as tasks, which inherit the context of the wakeup."""
+    leader, other = workers
+    other.add_job(int, "interval", days=1, id="a")
+    store = leader._lookup_jobstore("default")
+    assert store.get_due_jobs(LATER)
+    task = asyncio.create_task(asyncio.to_thread(leader.remove_job, "a"))
+    store.get_next_run_time()
+    other.pause_job("a")
+    await task
+    assert other.get_jobs() == []

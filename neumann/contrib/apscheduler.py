@@ -85,7 +85,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         return jobs
 
     def get_next_run_time(self) -> datetime | None:
-        self._starting.set({})
+        self._end_wakeup()
         for row in self._db.scan(self._table, prefix=key("due"), limit=len(self._unloadable) + 1):
             # A job that cannot be loaded stays due, and would wake the scheduler without a pause.
             if row.revision > self._unloadable.get(split_key(row.key)[2], 0):
@@ -123,10 +123,14 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
                 return self._write(job_id, row, None)
 
     def remove_all_jobs(self) -> None:
-        self._starting.set({})
+        self._end_wakeup()
         for row in self._db.scan(self._table, prefix=key("job")):
             with suppress(JobLookupError):
                 self.remove_job(split_key(row.key)[1])
+
+    def _end_wakeup(self) -> None:
+        """Clear the jobs in place, because the tasks of an AsyncIOScheduler have inherited them."""
+        self._starting.get({}).clear()
 
     def _attempts(self, job_id: str) -> Iterator[Row]:
         """The current row of a job, for each attempt at a conditional write."""
