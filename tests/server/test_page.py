@@ -86,6 +86,18 @@ def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
         browser.wait("document.getElementById('no-backups').innerText.includes('unmounted')")
 
 
+def test_it_shows_the_off_site_copy(browser, tmp_path):
+    repo = tmp_path / "repo"
+    target = tmp_path / "second-site"
+    target.mkdir()
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(repo), "copy_every": "7d"}}) as watched:
+        watched.start("--bootstrap")
+        browser.open(watched["n1"].admin_url)
+        browser.wait("verdict.innerText == 'SAFE' && offsite.checkVisibility()")
+        watched["n1"].must_admin("backup-copy", "--repo", str(repo), str(target))
+        browser.wait("offsite.innerText.includes('second-site')")
+
+
 def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     member = cluster.members[0]
     show(browser, member.admin_url)
