@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Put
-from neumann.errors import BadInput, ConditionFailed, LockLost, Unavailable
+from neumann.errors import LockLost, Unavailable
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["in-process", "shared"])
@@ -81,23 +80,6 @@ def test_a_sync_leader_stops_its_loop_and_leads_again(db):
         return len(turns)
 
     assert db.lead("boss", work, ttl=2) >= 2 and set(turns) == {threading.current_thread()}
-
-
-def test_other_errors_end_the_call(db):
-    with pytest.raises(ConditionFailed):
-        db.lead("failing", lambda held: db.batch([held.check, Put("t", "k", 1, if_revision=1)]))
-    with pytest.raises(BadInput):
-        db.lead("failing", id, ttl=0)
-    assert db.get("locks", "failing") is None
-
-
-def test_held_is_still_a_pair(db):
-    with db.lock("pair") as held:
-        name, number = held
-        copy = pickle.loads(pickle.dumps(held))
-        assert held == copy == neumann.Held(name, number) and repr(held) == repr(copy)
-        assert not held.is_lost and copy.is_lost
-    assert held.is_lost
 
 
 async def test_a_lease_is_lost_while_the_event_loop_is_blocked(tmp_path):

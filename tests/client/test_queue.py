@@ -270,31 +270,6 @@ async def test_a_job_that_was_accepted_is_never_too_large_later(db):
     assert [job.attempts async for job in queue.failed()] == [2]
 
 
-def test_sync(tmp_path):
-    with neumann.sync.open(tmp_path / "store") as db:
-        queue = db.queue("q")
-        job_id = db.transact(lambda tx: tx.queue("q").put("u1"))
-        other_id = queue.put("u2")
-        for _ in range(2):
-            with pytest.raises(KeyError), queue.take(attempts_max=1):
-                raise KeyError
-        assert {job.id for job in queue.failed()} == {job_id, other_id}
-        queue.retry(job_id)
-        queue.discard(other_id)
-
-        def finish(tx):
-            users = tx.table("users", User)
-            users.put(job.value, ADA)
-            tx.complete(job)
-            return users.get("u1").value, [row.value for row in users.scan()]
-
-        with queue.take() as job:
-            assert db.transact(finish) == (ADA, [ADA])
-        with pytest.raises(TimeoutError), queue.take(wait_s=0):
-            pass
-        assert db.tables() == ["users"]
-
-
 def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
     real = getattr(owner, name)
 

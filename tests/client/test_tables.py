@@ -1,20 +1,16 @@
-"""Tuple keys, paging, typed tables and counters, on every kind of store."""
+"""Tuple keys, the types of tables, and the expiry of counters."""
 
 from __future__ import annotations
 
 import asyncio
-import enum
 import inspect
 import subprocess
 import sys
 import time
-from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, timezone
-from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
 
-import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,48 +18,9 @@ from hypothesis import strategies as st
 import neumann
 import neumann.sync
 from neumann import key, split_key
-from neumann.errors import BadInput, ConditionFailed, ModelMismatch
+from neumann.errors import BadInput
 
 NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
-
-
-class Plan(enum.Enum):
-    FREE = "free"
-    PAID = "paid"
-
-
-@dataclass
-class User:
-    id: UUID
-    joined: datetime
-    balance: Decimal
-    plan: Plan
-    photo: bytes = b"\xff"
-    visits: dict[int, list[datetime]] = field(default_factory=dict)
-
-
-class Member(pydantic.BaseModel, strict=True):
-    id: UUID
-    joined: datetime
-    balance: Decimal
-    plan: Plan
-    photo: bytes = b"\xff"
-    visits: dict[int, list[datetime]] = {}
-
-
-class Login(pydantic.BaseModel):
-    name: str = pydantic.Field("nobody", validation_alias="userName")
-    password: pydantic.SecretStr
-    site: pydantic.HttpUrl
-
-
-@dataclass
-class Account:
-    login: Login
-
-
-FIELDS = {"id": UUID(int=7), "joined": NOON, "balance": Decimal("1.10"), "plan": Plan.PAID}
-ANN = User(**FIELDS)
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["in-process", "shared"])
@@ -111,104 +68,6 @@ def test_other_keys_are_not_split(text):
         split_key(text)
 
 
-@pytest.mark.parametrize("reverse", [False, True])
-def test_paging_visits_each_row_once(db, reverse):
-    keys = ["a", "b", "b\x01", "b\x01\x01", "b" * 1024, "c", "d"]
-    db.batch([neumann.Put("pages", one, 0) for one in keys])
-    for bounds, expected in [
-        ({}, keys),
-        ({"prefix": "b"}, keys[1:5]),
-        ({"start": "b", "stop": "d"}, keys[1:6]),
-    ]:
-        seen = [""]
-        while page := list(db.scan("pages", after=seen[-1], limit=1, reverse=reverse, **bounds)):
-            seen.append(page[0].key)
-        assert seen[1:] == sorted(expected, reverse=reverse)
-    outside = db.scan("pages", start="c", stop="d", after="z" if reverse else "a", reverse=reverse)
-    assert [row.key for row in outside] == ["c"]
-    assert not list(db.scan("pages", start="c", stop="d", after="a" if reverse else "z", reverse=reverse))
-
-
-def test_get_many_keeps_the_order_of_its_keys(db):
-    db.batch([neumann.Put("many", str(n), n) for n in range(0, 600, 2)])
-    rows = db.get_many("many", (str(n) for n in [*range(600), 4]))
-    assert [row and row.value for row in rows] == [None if n % 2 else n for n in range(600)] + [4]
-    assert db.get_many("many", []) == []
-    with pytest.raises(BadInput):
-        db.get_many("many", "12")
-
-
-@pytest.mark.parametrize("model", [User, Member])
-def test_a_model_is_stored_as_a_plain_map(db, model):
-    users, ann = db.table(model.__name__, model), model(**FIELDS, visits={1: [NOON]})
-    revision = users.put("ann", ann, if_absent=True)
-    assert users.get("ann")[:4] == (users.name, "ann", ann, revision) and users.get("bob") is None
-    assert db.get(users.name, "ann").value == {
-        "id": str(UUID(int=7)),
-        "joined": "2026-01-02T12:00:00Z",
-        "balance": "1.10",
-        "plan": "paid",
-        "photo": b"\xff",
-        "visits": {1: ["2026-01-02T12:00:00Z"]},
-    }
-    assert users.update("bob", lambda old: old or ann) == ann
-    assert [row.key for row in users.scan(after="ann")] == ["bob"]
-    with pytest.raises(ConditionFailed):
-        users.delete("bob", if_revision=revision)
-    users.delete("bob")
-    assert [row and row.value for row in users.get_many(["bob", "ann"])] == [None, ann]
-
-
-def test_secrets_and_aliases_of_a_nested_pydantic_model_survive(db):
-    account = Account(Login(userName="ann", password="hunter2", site="https://example.com/"))
-    db.table("accounts", Account).put("ann", account)
-    assert db.table("accounts", Account).get("ann").value == account
-
-
-@pytest.mark.parametrize("model", [User, Member])
-def test_a_row_that_does_not_fit_raises_with_its_key(db, model):
-    db.put("misfits", "bob", {"id": 5})
-    users = db.table("misfits", model)
-    for read in (lambda: users.get("bob"), lambda: list(users.scan()), lambda: users.update("bob", id)):
-        with pytest.raises(ModelMismatch) as raised:
-            read()
-        assert raised.value.detail == {"table": "misfits", "key": "bob"}
-
-
-@pytest.mark.parametrize("value", [replace(ANN, joined="soon"), replace(ANN, plan=Path()), FIELDS, None])
-def test_a_value_that_could_not_be_read_is_not_written(db, value):
-    with pytest.raises(ModelMismatch):
-        db.table("refused", User).put("ann", value)
-    assert db.get("refused", "ann") is None
-
-
-@pytest.mark.parametrize("model", [dict, ANN, "User"])
-def test_other_models_are_refused(db, model):
-    with pytest.raises(BadInput):
-        db.table("users", model)
-
-
-def test_a_plain_put_names_the_field_that_it_refuses(db):
-    with pytest.raises(BadInput) as raised:
-        db.put("plain", "ann", {"name": "ann", "visits": [{"at": 1}, {"at": NOON}]})
-    assert raised.value.detail == {"field": "visits[1].at"} and "db.table(" in raised.value.remedy
-    cycle = []
-    cycle.append(cycle)
-    with pytest.raises(BadInput):
-        db.put("plain", "ann", cycle)
-
-
-async def test_the_async_table(tmp_path):
-    async with neumann.open(tmp_path) as db:
-        users = db.table("users", User)
-        await users.put("ann", ANN)
-        free = await users.update("ann", lambda user: replace(user, plan=Plan.FREE))
-        assert free.plan is Plan.FREE and (await users.get("ann")).value == free
-        assert [row async for row in users.scan()] == await users.get_many(["ann"])
-        await users.delete("ann")
-        assert await users.get("ann") is None
-
-
 def test_both_tables_have_the_parameters_of_the_store():
     for name in ("get", "get_many", "put", "delete", "update", "scan"):
         store, *tables = (
@@ -240,18 +99,6 @@ async def use(db: neumann.Store, blocking: neumann.sync.Store, plain: neumann.Ro
     command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "program.py"]
     done = subprocess.run(command, cwd=Path(neumann.__file__).parents[1], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
-
-
-def test_a_counter(db):
-    assert [db.increment("counters", "a"), db.increment("counters", "a", -5)] == [1, -4]
-    for value in ("1", 1.0, True, None):
-        db.put("counters", "other", value)
-        with pytest.raises(BadInput):
-            db.increment("counters", "other")
-    for wrong in ({"by": 1.5}, {"by": True}, {"by": None}, {"expires_in": 0}):
-        with pytest.raises(BadInput):
-            db.increment("counters", "a", **wrong)
-    assert db.get("counters", "a").value == -4
 
 
 def test_only_an_expiry_that_the_row_still_has_is_kept(db):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import errno
 import fcntl
 import os
@@ -21,7 +20,7 @@ import neumann
 import neumann.sync
 from neumann import Put
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput, ConfigError
+from neumann.errors import ConfigError
 from neumann.runtime import real_env
 from tests.replica.test_expiry import Clock
 from tests.support.cluster import Cluster
@@ -88,18 +87,6 @@ def test_callbacks_of_the_sync_store_run_in_the_calling_thread(tmp_path):
     assert threads == [threading.current_thread()] * 4
 
 
-def test_threads_that_update_one_row_queue(tmp_path):
-    calls = []
-
-    def increment(old):
-        calls.append(old)
-        return (old or 0) + 1
-
-    with neumann.sync.open(tmp_path) as db, ThreadPoolExecutor(8) as pool:
-        assert sorted(pool.map(lambda _: db.update("t", "n", increment), range(40))) == list(range(1, 41))
-    assert len(calls) == 40
-
-
 async def test_open_deletes_overdue_rows(tmp_path, monkeypatch):
     clock = Clock()
     monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
@@ -147,63 +134,6 @@ def test_a_server_on_an_embedded_directory_announces_its_address(tmp_path):
         cluster.wait_for(
             lambda status: status["members"][0]["address"] == server.address, "it has an address"
         )
-
-
-class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
-    T = "t"
-
-
-@pytest.fixture(scope="module", params=["open", "connect"])
-def store(request, tmp_path_factory):
-    root = tmp_path_factory.mktemp(request.param)
-    if request.param == "open":
-        with neumann.sync.open(root / "data") as db:
-            yield db
-        return
-    with Cluster(root, ids=("n1",)) as cluster:
-        cluster.start("--bootstrap")
-        with neumann.sync.connect(cluster.contact, **cluster.access) as db:
-            yield db
-
-
-@pytest.mark.parametrize(
-    "mistake",
-    [
-        lambda db: db.get("t", None),
-        lambda db: db.get("t", 1, stale=True),
-        lambda db: db.get(b"t", "k"),
-        lambda db: db.get("t", "\ud800"),
-        lambda db: db.put("t", None, 1),
-        lambda db: db.put("t", 1, 1, expires_in=1),
-        lambda db: db.delete("t", None),
-        lambda db: db.update("t", None, str),
-        lambda db: db.batch(None),
-        lambda db: db.batch(Put("t", "k", 1)),
-        lambda db: db.batch([("t", "k", 1)]),
-        lambda db: list(db.scan("t", prefix=None)),
-        lambda db: list(db.scan("t", start=1)),
-        lambda db: list(db.scan("t", limit="1")),
-        lambda db: db.delete_all("t", prefix=None),
-        lambda db: db.query(None),
-        lambda db: db.query("SELECT ?", "a"),
-        lambda db: db.query("SELECT ?", [object()]),
-        lambda db: db.query("SELECT 1", rows_max="1"),
-        lambda db: db.restore_point(None),
-    ],
-)
-def test_every_store_rejects_the_same_arguments(store, mistake):
-    revision = store.put("t", "None", 1)
-    with pytest.raises(BadInput):
-        mistake(store)
-    assert [row.revision for row in store.scan("t")] == [revision]
-
-
-def test_every_store_accepts_the_same_arguments(store):
-    store.batch(Put("generated", key, 1) for key in "t")
-    assert store.get("generated", Table.T, stale=0).value == 1
-    assert [row.key for row in store.scan("generated", prefix=Table.T, reverse=1)] == ["t"]
-    assert "generated" in store.tables(stale=1)
-    assert store.query("SELECT ?", iter([2])).rows == [(2,)]
 
 
 LIKE_MACOS = """

@@ -1,0 +1,83 @@
+"""The six variants of the store. Each is opened once for all tests."""
+
+from contextlib import ExitStack, closing
+from typing import NamedTuple
+
+import pytest
+
+import neumann
+import neumann.sync
+from tests.contract.driver import Driver
+from tests.support.cluster import Cluster
+
+
+class Variant(NamedTuple):
+    kind: str
+    api: str
+
+
+VARIANTS = [Variant(kind, api) for kind in ("in-process", "shared", "remote") for api in ("sync", "async")]
+
+
+@pytest.fixture(scope="package", params=VARIANTS, ids="-".join)
+def variant(request):
+    return request.param
+
+
+@pytest.fixture(scope="package")
+def driver():
+    with closing(Driver()) as driver:
+        yield driver
+
+
+@pytest.fixture(scope="package")
+def location(variant, tmp_path_factory):
+    """The directory of the store, or its cluster."""
+    root = tmp_path_factory.mktemp("contract")
+    if variant.kind != "remote":
+        yield root
+        return
+    with Cluster(root, ids=["n1"]) as cluster:
+        cluster.start("--bootstrap")
+        yield cluster
+
+
+def opened(variant, location, driver):
+    module = neumann.sync if variant.api == "sync" else neumann
+    if variant.kind == "remote":
+        store = module.connect(location.contact, timeout_s=60, **location.access)
+    else:
+        store = module.open(location, shared=variant.kind == "shared", timeout_s=60)
+    return closing(store.__enter__() if variant.api == "sync" else driver.call(store.__aenter__))
+
+
+@pytest.fixture(scope="package")
+def db(variant, location, driver):
+    """An open store, which the test must not close."""
+    with opened(variant, location, driver) as store:
+        yield store
+
+
+@pytest.fixture
+def open_handle(db, variant, location, driver, tmp_path):
+    """A function that opens a handle, which the test may close. Meanwhile `db` keeps the node running."""
+    if variant == ("in-process", "async"):
+        location = tmp_path  # This variant allows only one handle at a time.
+    with ExitStack() as handles:
+        yield lambda: handles.enter_context(opened(variant, location, driver))
+
+
+@pytest.fixture
+def name(request):
+    """A name for a table, queue or lock that no other test uses."""
+    return request.node.name
+
+
+@pytest.fixture(autouse=True)
+def covered_methods_are_called(request, driver):
+    marker = request.node.get_closest_marker("covers")
+    is_recorded = marker and request.getfixturevalue("variant").api == "async"
+    driver.called.clear()
+    yield
+    if is_recorded:
+        assert driver.called >= set(marker.args)

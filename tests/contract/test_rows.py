@@ -1,0 +1,240 @@
+"""Reading and writing rows."""
+
+import enum
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice, product
+
+import pytest
+
+from neumann import Check, Delete, Put
+from neumann.errors import BadInput, ConditionFailed, TooLarge
+from tests.contract import covers
+from tests.support.apps import until
+
+
+@covers("Store.get", "Store.put", "Store.delete")
+def test_rows(db):
+    revision = db.put("rows", "berlin", {"population": 3_426_354}, if_absent=True)
+    row = db.get("rows", "berlin")
+    assert row is not None
+    assert (row.key, row.value, row.revision) == ("berlin", {"population": 3_426_354}, revision)
+    with pytest.raises(ConditionFailed):
+        db.put("rows", "berlin", 1, if_absent=True)
+    assert db.delete("rows", "berlin", if_revision=revision) > revision
+    assert db.get("rows", "berlin", stale=True) is None
+
+
+@covers("Store.get_many")
+def test_get_many_keeps_the_order_of_its_keys(db):
+    db.batch([Put("many", str(n), n) for n in range(0, 600, 2)])
+    rows = db.get_many("many", (str(n) for n in [*range(600), 4]))
+    assert [row and row.value for row in rows] == [None if n % 2 else n for n in range(600)] + [4]
+    assert db.get_many("many", []) == []
+    with pytest.raises(BadInput):
+        db.get_many("many", "12")
+
+
+@covers("Store.batch")
+def test_a_batch_is_all_or_nothing(db):
+    db.batch([Put("batch", "a", 1), Put("batch", "b", 2), Check("batch", "c", if_absent=True)])
+    with pytest.raises(ConditionFailed):
+        db.batch([Delete("batch", "a"), Check("batch", "c", if_revision=1)])
+    assert [row.key for row in db.scan("batch")] == ["a", "b"]
+
+
+@pytest.mark.parametrize("mib", [5, 20, 40])
+def test_what_is_above_the_limit_is_refused_at_once(db, variant, mib):
+    """A client sent 40 MiB again and again, and its other calls waited meanwhile."""
+    large = b"x" * (mib << 20)
+    with pytest.raises(TooLarge):
+        db.put("large", "a", large)
+    with pytest.raises(TooLarge):
+        db.batch([Put("large", f"{n}", large[: 1 << 20]) for n in range(mib + 4)])
+    if mib == 40 and variant.kind != "in-process":
+        with pytest.raises(TooLarge):
+            db.query("SELECT ?", (large,))
+    assert db.get("large", "a") is None
+
+
+@covers("Store.scan")
+def test_a_scan_is_an_iterator_over_many_pages(db):
+    for first in range(0, 2500, 500):
+        db.batch([Put("scan", f"{n:04}", n) for n in range(first, first + 500)])
+    assert [row.value for row in db.scan("scan")] == list(range(2500))
+    assert [row.value for row in db.scan("scan", reverse=True, limit=2)] == [2499, 2498]
+    assert [row.value for row in db.scan("scan", prefix="00", start="0098")] == [98, 99]
+    begun = db.scan("scan")
+    assert [row.value for row in islice(begun, 3)] == [0, 1, 2]
+    del begun
+    assert db.get("scan", "0000") is not None
+
+
+def test_a_scan_with_a_limit_goes_on_behind_a_page_that_its_bytes_ended(db):
+    """A page ends after a few megabytes, so it may have fewer rows than were asked for."""
+    for n in range(12):
+        db.put("large", f"{n:02}", f"{n:02}" + "x" * 1_000_000)
+    values = [row.value for row in db.scan("large", limit=11)]
+    assert [value[:2] for value in values] == [f"{n:02}" for n in range(11)]
+
+
+def test_every_bound_of_a_scan_counts(db):
+    keys = ["a", "b", "ba", "bb", "bba", "bc", "c"]
+    db.batch([Put("bounds", key, key) for key in keys])
+    for start, stop, prefix in product(("", "ba", "bb", "c"), ("", "b", "bb", "bc"), ("", "a", "b", "bb")):
+        wanted = [k for k in keys if k >= start and (not stop or k < stop) and k.startswith(prefix)]
+        given = {"start": start, "stop": stop, "prefix": prefix}
+        assert [row.key for row in db.scan("bounds", **given)] == wanted, given
+        assert [row.key for row in db.scan("bounds", **given, reverse=True)] == wanted[::-1], given
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_paging_visits_each_row_once(db, reverse):
+    keys = ["a", "b", "b\x01", "b\x01\x01", "b" * 1024, "c", "d"]
+    db.batch([Put("pages", one, 0) for one in keys])
+    for bounds, expected in [
+        ({}, keys),
+        ({"prefix": "b"}, keys[1:5]),
+        ({"start": "b", "stop": "d"}, keys[1:6]),
+    ]:
+        seen = [""]
+        while page := list(db.scan("pages", after=seen[-1], limit=1, reverse=reverse, **bounds)):
+            seen.append(page[0].key)
+        assert seen[1:] == sorted(expected, reverse=reverse)
+    outside = db.scan("pages", start="c", stop="d", after="z" if reverse else "a", reverse=reverse)
+    assert [row.key for row in outside] == ["c"]
+    assert not list(db.scan("pages", start="c", stop="d", after="a" if reverse else "z", reverse=reverse))
+
+
+def test_a_condition_that_fails_is_named(db):
+    revision = db.put("c", "a", 1)
+    with pytest.raises(ConditionFailed, match="c/a, if_absent: "):
+        db.put("c", "a", 2, if_absent=True)
+    with pytest.raises(ConditionFailed, match="c/a, if_revision 1: "):
+        db.delete("c", "a", if_revision=1)
+    batch = [Check("c", "a", if_revision=revision), Put("c", "b", 1, if_absent=True), Delete("c", "x", 7)]
+    with pytest.raises(ConditionFailed, match="c/x, if_revision 7: ") as failed:
+        db.batch(batch)
+    assert failed.value.detail == {"table": "c", "key": "x"}
+
+
+@covers("Store.update")
+def test_an_update_makes_the_new_value_of_the_old_one(db, variant):
+    assert db.update("updated", "n", lambda old: [old]) == [None]
+    assert db.update("updated", "n", lambda old: [old]) == [[None]]
+    assert (row := db.get("updated", "n")) is not None and row.value == [[None]]
+    with pytest.raises(ZeroDivisionError):
+        db.update("updated", "n", lambda old: 1 / 0)
+    with pytest.raises(BadInput, match="updated/n") as refused:
+        db.update("updated", "n", lambda old: old.append(1))
+    assert refused.value.remedy and db.get("updated", "n") == row
+    if variant.api == "sync":  # The function of an async update cannot call the store.
+        with pytest.raises(BadInput):
+            db.update("updated", "n", lambda old: db.update("updated", "n", str))
+    assert db.get("updated", "n") == row
+
+
+@covers("Store.increment")
+def test_a_counter(db):
+    assert [db.increment("counters", "a"), db.increment("counters", "a", -5)] == [1, -4]
+    for value in ("1", 1.0, True, None):
+        db.put("counters", "other", value)
+        with pytest.raises(BadInput):
+            db.increment("counters", "other")
+    for wrong in ({"by": 1.5}, {"by": True}, {"by": None}, {"expires_in": 0}):
+        with pytest.raises(BadInput):
+            db.increment("counters", "a", **wrong)
+    assert db.get("counters", "a").value == -4
+
+
+@covers("Store.delete_all")
+def test_all_rows_are_deleted_in_batches(db):
+    db.batch([Put("emptied", f"{name}/{n:04}", n) for name in "ab" for n in range(1100)])
+    db.put("emptied behind it", "k", 1)
+    progress = list[int]()
+    assert db.delete_all("emptied", prefix="a/", progress=progress.append) == 1100 == progress[-1]
+    assert len(progress) == 2 and progress[0] < 1100
+    assert next(db.scan("emptied")).key == "b/0000"
+    assert db.delete_all("emptied") == 1100
+    assert db.delete_all("emptied") == 0 and "emptied" not in db.tables()
+    assert db.get("emptied behind it", "k") is not None
+
+
+@covers("Store.tables")
+def test_tables(db):
+    db.put("named", "a", 1)
+    assert "named" in db.tables(stale=True)
+
+
+@covers("Store.query")
+def test_a_query(db):
+    db.put("queried", "a", {"n": 41})
+    assert db.query("SELECT n + ? FROM queried", (1,)).rows == [(42,)]
+
+
+class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
+    T = "t"
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda db: db.get("t", None),
+        lambda db: db.get("t", 1, stale=True),
+        lambda db: db.get(b"t", "k"),
+        lambda db: db.get("t", "\ud800"),
+        lambda db: db.put("t", None, 1),
+        lambda db: db.put("t", 1, 1, expires_in=1),
+        lambda db: db.delete("t", None),
+        lambda db: db.update("t", None, str),
+        lambda db: db.batch(None),
+        lambda db: db.batch(Put("t", "k", 1)),
+        lambda db: db.batch([("t", "k", 1)]),
+        lambda db: list(db.scan("t", prefix=None)),
+        lambda db: list(db.scan("t", start=1)),
+        lambda db: list(db.scan("t", limit="1")),
+        lambda db: db.delete_all("t", prefix=None),
+        lambda db: db.query(None),
+        lambda db: db.query("SELECT ?", "a"),
+        lambda db: db.query("SELECT ?", [object()]),
+        lambda db: db.query("SELECT 1", rows_max="1"),
+        lambda db: db.restore_point(None),
+    ],
+)
+def test_every_store_rejects_the_same_arguments(db, mistake):
+    revision = db.put("t", "None", 1)
+    with pytest.raises(BadInput):
+        mistake(db)
+    assert [row.revision for row in db.scan("t")] == [revision]
+
+
+def test_every_store_accepts_the_same_arguments(db):
+    db.batch(Put("generated", key, 1) for key in "t")
+    assert db.get("generated", Table.T, stale=0).value == 1
+    assert [row.key for row in db.scan("generated", prefix=Table.T, reverse=1)] == ["t"]
+    assert "generated" in db.tables(stale=1)
+    assert db.query("SELECT ?", iter([2])).rows == [(2,)]
+
+
+def test_a_row_expires(db, name):
+    db.put(name, "long", 1, expires_in=3600)
+    db.put(name, "short", 1, expires_in=0.01)
+    until(lambda: db.get(name, "short") is None, "the row has expired")
+    assert db.get(name, "long").value == 1
+
+
+def test_concurrent_puts_are_all_written(db, name):
+    with ThreadPoolExecutor(4) as pool:
+        revisions = list(pool.map(lambda number: db.put(name, f"{number:02}", number), range(80)))
+    assert [row.revision for row in db.scan(name)] == revisions
+
+
+def test_concurrent_updates_of_one_row_queue_instead_of_conflicting(db, name):
+    calls = []
+
+    def count(old):
+        calls.append(old)
+        return (old or 0) + 1
+
+    with ThreadPoolExecutor(16) as pool:
+        assert sorted(pool.map(lambda _: db.update(name, "n", count), range(40))) == list(range(1, 41))
+    assert len(calls) == 40
