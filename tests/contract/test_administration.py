@@ -17,10 +17,9 @@ def test_an_open_store_is_ready(db, name):
 @covers("Store.backup")
 def test_a_backup_has_the_acknowledged_writes(db, name, tmp_path):
     revision = db.put(name, "k", 1)
-    backup = db.backup(tmp_path)
-    assert backup.index >= revision
-    with neumann.Repository(tmp_path).open_at(backup=backup.id) as past:
-        assert past.get(name, "k").value == 1
+    db.backup(tmp_path)
+    with neumann.Repository(tmp_path).open_at("latest") as past:
+        assert past.get(name, "k").revision == revision
 
 
 @covers("Store.wait_protected")

@@ -85,10 +85,10 @@ def test_close_ends_the_wait_for_a_job(open_handle, name):
 @pytest.mark.parametrize("method", ["lock", "lead"])
 def test_close_ends_the_wait_for_a_lock(open_handle, name, method):
     handle = open_handle()
-    handle.put("locks", name, "another holder")
+    since = handle.put("locks", name, "another holder")
     calls = {"lock": lambda: enter(handle.lock(name)), "lead": lambda: handle.lead(name, id)}
     outcome = in_background(calls[method])
-    until(lambda: any(name in row.key for row in handle.scan("neumann_lock_queue")), "it waits")
+    until(lambda: any(row.revision > since for row in handle.scan("neumann_lock_queue")), "it waits")
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
 
