@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from neumann.restore.path import Window
     from neumann.wal.segment_file import RestorePoint
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "CopyStatus",

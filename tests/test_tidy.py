@@ -48,7 +48,7 @@ LAYERS = (
     ("env",),
     ("format",),
     ("config",),
-    ("errors", "progress", "remedy", "upgrade_guard"),
+    ("errors", "pickling", "progress", "remedy", "upgrade_guard"),
 )
 PURE = ("machine", "raft", "format")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.

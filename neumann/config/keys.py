@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from typing import Any
 
 from neumann.errors import BadInput, ConfigError
+from neumann.pickling import accepts_older_pickles
 
 KIB, MIB = 1024, 1024 * 1024
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -248,6 +249,7 @@ class SecurityConfig:
     )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class BackupConfig:
     """[backup]: the repository, and what is kept there."""
@@ -304,15 +306,6 @@ class BackupConfig:
     def __post_init__(self) -> None:
         if not self.repo:
             object.__setattr__(self, "repo", self.protect)
-
-
-def _unpickle_section(self: Any, values: list[object]) -> None:
-    """A running 0.3.0 sends its helpers the keys by position. Add new keys at the end of their section."""
-    for position, key in enumerate(fields(self)):
-        object.__setattr__(self, key.name, values[position] if position < len(values) else key.default)
-
-
-BackupConfig.__setstate__ = _unpickle_section  # type: ignore[attr-defined]  # 3.11.2 replaces a method
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Literal, cast
 
 from neumann.format.times import NS_PER_S, time_text
+from neumann.pickling import accepts_older_pickles
 
 Verdict = Literal["SAFE", "DEGRADED", "DOWN"]
 COPY_STEP = "copy"
@@ -63,6 +64,7 @@ class CopyStatus:
     problem: Problem | None
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class ProtectionStatus:
     """The state of `[backup] protect`, as the leader knows it.

@@ -1,9 +1,10 @@
-"""An upgrade in place: pip replaces the files of a running 0.3.0, which is restarted only later.
+"""An upgrade in place: pip replaces the files of a running release, which is restarted only later.
 
 Until then, the old process starts helpers and node processes of this release, exchanges pickled jobs with
 them, and finds this release's modules when it imports one for the first time.
 """
 
+import io
 import json
 import os
 import pickle
@@ -16,30 +17,22 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.config import BackupConfig, Config
+from neumann.protection.jobs import _RequestUnpickler
+from tests.procedures.old_process import field_names
 from tests.procedures.test_upgrade import ROOT, check_out, metric, version_of
 from tests.support.apps import App, node_pid, until
 from tests.support.cluster import BIN, Cluster, must, run
 
-_PICKLED = """
-import dataclasses, json, typing
-from neumann.protection import jobs
 
-def describe(kind):
-    hints = typing.get_type_hints(kind) if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields") else {}
-    return [[name, [describe(one) for one in (hint, *typing.get_args(hint))]] for name, hint in hints.items()]
-
-kinds = [jobs.TakeBackup, jobs.Verify, jobs.Expire, jobs.FindConflict, jobs.ListBackups]
-results = [typing.get_type_hints(kind.run)["return"] for kind in kinds]
-results += [one for result in results for one in typing.get_args(result)]
-results = [one for one in results if describe(one)]
-print(json.dumps({f"{kind.__module__}.{kind.__name__}": describe(kind) for kind in kinds + results}))
-"""
-
-
-@pytest.fixture
-def old(tmp_path):
+@pytest.fixture(params=["0.3.0", "0.4.0"])
+def old(request, tmp_path):
     (tmp_path / "site-packages").mkdir()
-    return check_out(tmp_path / "site-packages", "0.3.0")
+    return check_out(tmp_path / "site-packages", request.param)
+
+
+def run_in(release, script):
+    script = f"from tests.procedures import old_process\n{script}"
+    return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
 
 
 def replace_files(release):
@@ -53,24 +46,27 @@ def restored_rows(repository, data, **options):
         return {row.key: row.value for row in db.scan("t")}
 
 
-def test_pickled_jobs_and_results_have_the_fields_of_0_3_0(old):
-    """Most of them are pickled by position, so a new field would silently get the value of another one."""
-    before, now = (
-        json.loads(must([sys.executable, "-P", "-c", _PICKLED], {"PYTHONPATH": str(directory)}))
-        for directory in (old.directory, ROOT)
-    )
-    config = dict(now["neumann.protection.jobs.TakeBackup"])["config"][0]
-    assert dict(config)["backup"][0].pop()[0] == "restore_if_missing"  # see the next test
-    assert len(before) == 8 and now == before
+def test_pickled_jobs_results_and_public_values_load(old):
+    """Most of them are pickled by position, so a new field could silently get the value of another one."""
+    samples = json.loads(run_in(old, "old_process.print_pickles()"))
+    assert {"Config", "Expiry", "Row"} <= {path.rpartition(".")[2] for _, path, _, _ in samples}
+    for group, path, names, pickled in samples:
+        unpickler = _RequestUnpickler if group == "requests" else pickle.Unpickler
+        value = unpickler(io.BytesIO(bytes.fromhex(pickled))).load()
+        kind = type(value)
+        assert [getattr(value, name) for name in names] == names, path
+        assert all(hasattr(value, name) for name in field_names(kind)), path
+        if group == "results":  # The earlier release loads these from a helper of this one.
+            assert (f"{kind.__module__}.{kind.__name__}", field_names(kind)) == (path, names)
 
 
-def test_a_configuration_pickled_by_0_3_0_keeps_its_values(old):
+def test_a_pickled_configuration_keeps_its_values(old):
     script = """
 import pickle
 from neumann.config import BackupConfig, Config
 print(pickle.dumps(Config(backup=BackupConfig(protect="/repository", keep_min=3))).hex())
 """
-    pickled = must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)})
+    pickled = run_in(old, script)
     assert pickle.loads(bytes.fromhex(pickled)) == Config(
         backup=BackupConfig(protect="/repository", keep_min=3)
     )
@@ -98,7 +94,7 @@ def test_a_server_takes_snapshots_and_encrypted_backups(tmp_path, old):
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
         listing = node.must_request("GET", "/admin/backups")
         assert len(listing["backups"]) == 1 and not listing["wrong"]
-        assert version_of(node) == "0.3.0" and "Traceback" not in node.log.read_text()
+        assert version_of(node) == old.version and "Traceback" not in node.log.read_text()
 
         node.stop()
         cluster.start(launcher=old.launcher)
@@ -132,7 +128,7 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
 
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
-        assert node_pid(data) != old_pid and app("neumann.__version__") == "0.3.0"
+        assert node_pid(data) != old_pid and app("neumann.__version__") == old.version
         until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         must([BIN / "neumann-admin", "status", "--data-dir", data])
         app("db.close()")
@@ -146,15 +142,17 @@ def test_a_node_without_a_leader_can_check_its_state(tmp_path, old):
     script = f"""
 import asyncio, shutil
 from neumann.env.jobs import RealJobs
-from neumann.recovery.init_cluster import CHECK
+from neumann.{"recovery" if old.version == "0.3.0" else "restore"}.init_cluster import CHECK
 shutil.rmtree({str(old.directory / "neumann")!r})
 shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
 print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}}}, is_idle=True)))
 """
-    assert must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)}) == "{}\n"
+    assert run_in(old, script) == "{}\n"
 
 
 def test_late_imports_are_refused_except_for_the_backends(old):
+    if old.version != "0.3.0":
+        pytest.skip("the guard does not know this release yet")
     script = f"""
 import importlib, shutil
 import neumann.backends.router, neumann.client, neumann.server
@@ -169,5 +167,5 @@ for name in ("embedded", "repository", "past", "client.backup", "server.admin"):
         assert error.name.startswith("neumann 0.3.0")
         print(name)
 """
-    refused = must([sys.executable, "-P", "-c", script], {"PYTHONPATH": str(old.directory)}).split()
+    refused = run_in(old, script).split()
     assert refused == ["embedded", "repository", "past", "client.backup", "server.admin"]

@@ -25,7 +25,12 @@ from tests.procedures.test_cluster import Writer, scan
 from tests.support.cluster import Cluster, Member, must
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASED = {"0.1.0": ("2d20e1a", 1), "0.2.0": ("f28885f", 2), "0.3.0": ("2832651", 3)}
+RELEASED = {
+    "0.1.0": ("2d20e1a", 1),
+    "0.2.0": ("f28885f", 2),
+    "0.3.0": ("2832651", 3),
+    "0.4.0": ("2d2d68c", 3),
+}
 """Version -> its commit and its feature level."""
 BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
 """This release and the next one: a made-up version, which /metrics shows -> its feature level."""
