@@ -157,7 +157,7 @@ class Checker:
     def retired(self, timeline):
         self._promises.pop(timeline, None)
         self._retired.setdefault(timeline, set(self._written))
-        self._undone.clear()  # the operator may have chosen the side that has them
+        self._undone -= self.bucket.latest().rows  # the operator may have chosen the side that has them
         for directory in self.directories.values():
             directory.reported_rival = False
 

@@ -39,7 +39,7 @@ class Scenario:
             self.handover,
             self.race,
         ]
-        episodes = [self.single_run] * 2 + self.random.sample(rare, 3)
+        episodes = [self.single_run, self.round_trip] + self.random.sample(rare, 3)
         await self.random.choice((self.single_run, self.killed_start, self.race))()
         for _ in range(EPISODES):
             if self.chance(0.7):
@@ -110,6 +110,16 @@ class Scenario:
             await self.work(instance)
             await self.finish(instance)
 
+    async def round_trip(self):
+        """The application runs once without writing, and then returns to the machine of the run before."""
+        world = self.world
+        home = self.start()
+        await self.use(home)
+        away = self.start()
+        if await world.open(away):
+            await self.finish(away)
+        await self.use(world.start(home.machine))
+
     async def killed_start(self):
         """The process dies during `open`, or after one of its first uploads."""
         instance = self.start()
@@ -167,7 +177,7 @@ class Scenario:
             return
         await world.wait_protected(production)
         await self.single_run()
-        if self.chance(0.4):
+        if self.chance(0.5):
             try:
                 world.retire([production.timeline])
             except (RefusedByState, WrongHistory) as error:  # one of the two has uploaded nothing
