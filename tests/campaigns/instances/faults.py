@@ -7,7 +7,7 @@ from tests.campaigns.mutations.plant import Mutation, planted
 
 
 class Fault(NamedTuple):
-    """With these patches, the seed breaks one of these `rules` of checker.py."""
+    """With these patches, this seed or a later one breaks one of these `rules` of checker.py."""
 
     seed: int
     rules: tuple[str, ...]
@@ -28,10 +28,10 @@ def _patch(where, old, new):
 
 FAULTS = {
     "protected-on-a-retired-timeline": Fault(
-        27, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
+        7, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
     ),
     "close-trusts-a-parent-that-is-elsewhere": Fault(
-        7,
+        17,
         ("lost",),
         [
             _patch(
@@ -62,7 +62,7 @@ FAULTS = {
         ],
     ),
     "stray-copy-replaces-production": Fault(
-        7, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
+        3, ("replaced",), [_patch("protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")]
     ),
     "one-fast-clock-blocks-restores": Fault(
         11,
@@ -70,6 +70,6 @@ FAULTS = {
         [_patch("restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
-        1, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
+        0, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
     ),
 }
