@@ -45,6 +45,12 @@ def write_check(repository: RepositoryFiles, check: Check) -> None:
     repository.write_record(CHECK, f"{time_text(check.ended_ns, 3)}-{check.backup}", check._asdict())
 
 
+def time_of_next_check(repository: RepositoryFiles, backup_id: str, now_ns: int) -> int:
+    """`now_ns`, or just after the backup's last check. One by a fast clock must not hide all later ones."""
+    last = next((name for name, backup in check_names(repository) if backup == backup_id), None)
+    return now_ns if last is None else max(now_ns, _latest_time_of(last) + 1)
+
+
 def read_checks(repository: RepositoryFiles) -> list[Check]:
     """All checks, newest first."""
     good, corrupt = repository.records(CHECK)
@@ -83,8 +89,13 @@ def verified(checks: list[Check]) -> dict[str, bool]:
 def _failed(name: str, error: str) -> Check:
     """The check that a corrupt record stands for. Its name still gives the backup and the time."""
     parsed = _NAME.fullmatch(name)
+    return Check(parsed[2] if parsed else "", READ, _latest_time_of(name), error, "", 0, 0)
+
+
+def _latest_time_of(name: str) -> int:
+    """The last time at which a record gets this name, or 0 for an invalid one."""
+    parsed = _NAME.fullmatch(name)
     try:
-        ended_ns = parse_time(parsed[1]) + _NAME_PRECISION_NS - 1 if parsed else 0
+        return parse_time(parsed[1]) + _NAME_PRECISION_NS - 1 if parsed else 0
     except BadInput:
-        ended_ns = 0
-    return Check(parsed[2] if parsed else "", READ, ended_ns, error, "", 0, 0)
+        return 0

@@ -17,7 +17,7 @@ from neumann.archive import backups_only
 from neumann.archive.contradiction import contradiction
 from neumann.archive.sources import Source
 from neumann.backup import integrity, losses
-from neumann.backup.check_records import DRILL, READ, RESTORE, Check, write_check
+from neumann.backup.check_records import DRILL, READ, RESTORE, Check, time_of_next_check, write_check
 from neumann.backup.drill import DrillResult, restore_backup, run_drill
 from neumann.backup.expire import mark
 from neumann.backup.extent import note_log
@@ -361,7 +361,7 @@ def _record(repository: RepositoryFiles, scope: Scope, report: Verification, now
         check = Check(
             backup.id,
             scope.kind,
-            now_ns,
+            time_of_next_check(repository, backup.id, now_ns),
             "; ".join(error.message for error in report.failures)[:_ERROR_CHARS_MAX],
             str(backup.manifest.history.timeline) if backup.manifest is not None else "",
             *((drill.index, drill.time_ns) if drill else (published.index, published.time_ns)),

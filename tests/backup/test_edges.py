@@ -9,7 +9,7 @@ import pytest
 
 from neumann import Repository
 from neumann.backup import admission, inventory, manage, upload
-from neumann.backup.check_records import READ, Check, write_check
+from neumann.backup.check_records import READ, Check, read_checks, verified, write_check
 from neumann.backup.copy import copy
 from neumann.backup.expire import expire, mark
 from neumann.backup.integrity import read_backup
@@ -276,3 +276,13 @@ def test_new_files_do_not_hide_the_loss_of_the_first_segment(months, offsite, mo
     checked = Repository(offsite.location)
     assert [type(error) for error in checked.verify().problems] == [ArchiveGap]
     assert checked.verify().ok
+
+
+def test_a_check_by_a_fast_clock_does_not_hide_a_later_failure(months):
+    repository = months.repository()
+    backup = repository.find("latest")
+    months.verify(repository, later_ns=36_500 * DAY)
+    table = next((months.path / "snapshots" / backup.id).glob("*.table"))
+    table.write_bytes(bytes(table.stat().st_size))
+    assert not Repository(months.path).verify().ok
+    assert not verified(read_checks(repository))[backup.id]
