@@ -83,6 +83,7 @@ def take(
             _segment_items(catalog, losses),
             next((str(error) for error in corrupt), retired),
             _conflict(catalog, own),
+            _fences(catalog, list(by_timeline), own),
         ),
         foreign,
     )
@@ -133,6 +134,17 @@ def _conflict(catalog: Catalog, own: Timeline) -> str:
         f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
         f"other lacks. To keep only {own}: {admin_command('timeline-retire', *others)}"
     )
+
+
+def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str]:
+    """See `Contents`. `ranked` has all timelines, the highest one last."""
+    return [
+        f"{names.WAL}/{segment.path.rpartition('/')[2]}"
+        for timeline in ranked[ranked.index(own) + 1 :]
+        if timeline not in catalog.retired
+        for segment in catalog.walk(timeline)
+        if catalog.scan(segment, bodies=False).ended_ns is not None
+    ]
 
 
 def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:

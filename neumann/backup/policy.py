@@ -113,7 +113,8 @@ class SegmentItem(NamedTuple):
 
 class Contents(NamedTuple):
     """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
-    nothing, or "". `conflict` is a reason to keep all backups and log, or ""."""
+    nothing, or "". `conflict` is a reason to keep all backups and log, or "". `fences` are the segments
+    that show the end of a timeline above `own`, which would otherwise be `latest`."""
 
     timelines: Mapping[Timeline, TimelineItem]
     own: Timeline
@@ -121,6 +122,7 @@ class Contents(NamedTuple):
     segments: Sequence[SegmentItem]
     suspended: str = ""
     conflict: str = ""
+    fences: Sequence[str] = ()
 
 
 class RetentionPlan(NamedTuple):
@@ -166,6 +168,8 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
         stays.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
     for name in _unreached(contents, stays, since_ns):
         stays.setdefault(name, "no log leads to it from a verified backup")
+    for name in contents.fences:
+        stays.setdefault(name, "it shows that a higher timeline was fenced")
     # The oldest go first: if this ends early, the log that is left has no gap.
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
     going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]

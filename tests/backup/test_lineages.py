@@ -7,13 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from neumann import Repository
 from neumann.archive.targets import LATEST
+from neumann.archive.timelines import lineage_of
 from neumann.backup.expire import expire
+from neumann.backup.header_cache import open_log
 from neumann.backup.policy import Keep
 from neumann.backup.repository import LOG, PIN
 from neumann.backup.retire import retire
 from neumann.backup.verify import Scope, verify
 from neumann.env.disk import RealDisk
+from neumann.format.special import Ended
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.restore.plan import Request, plan_restore
 from tests.backup.conftest import problems_in
@@ -182,3 +186,22 @@ def test_the_cache_of_a_timeline_expires_with_its_log(job):
         job.repository().write_record(LOG, caches[-1], {"files": {}})
     thin(job, 7)
     assert set(caches) & set(job.repository().record_names(LOG)) == {caches[-1]}
+
+
+def test_a_higher_timeline_stays_fenced_when_its_log_expires(job):
+    production = job.cluster
+    timeline = production.manifest.history.timeline
+    fork(job)
+    work(job)
+    job.cluster.write_special(Ended(timeline, "fenced"))
+    job.cluster.seal()
+    job.cluster = production
+    repository = job.repository()
+    for _ in range(8):
+        production.wall_ns += DAY
+        backup, _ = work(job, verified=False)
+        assert verify(repository, Scope(backup=backup, record=True)).ok
+    expire(repository, KEEP, lambda: 0, confirm=True)
+    assert expire(repository, KEEP, lambda: HOUR, confirm=True).deleted
+    assert lineage_of(open_log(repository), LATEST).timeline == timeline
+    assert Repository(job.path).verify().ok
