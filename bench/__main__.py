@@ -78,7 +78,8 @@ def main() -> int:
         if machine["file_system"] == "tmpfs":
             print(f"bench: {root} is in memory: fdatasync costs nothing; see --directory", file=sys.stderr)
         answers = Answers(options.json)
-        for name in options.names or (MAIN if options.quick else known):
+        every = [name for name, module in known.items() if not hasattr(module, "PART_OF")]
+        for name in options.names or (MAIN if options.quick else every):
             answers.ask(name, known[name].measure, stage)
     finally:
         shutil.rmtree(root, ignore_errors=True)

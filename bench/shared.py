@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from bench import shared_calls
 from bench.harness import orders
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured, progress, tell
@@ -62,7 +63,10 @@ def measure(stage: Stage) -> Measured:
         for count in _WORKERS
         for workload, ours, peer in _RATIOS
     }
-    return Measured.of_ratios("shared", meanings, rounds, "peers")
+    for figures, calls in zip(rounds, shared_calls.measure(stage).rounds, strict=True):
+        for side, numbers in calls.items():
+            figures[side].update(numbers)
+    return Measured.of_ratios("shared", meanings | shared_calls.MEANINGS, rounds, "peers")
 
 
 def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:

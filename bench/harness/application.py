@@ -1,0 +1,135 @@
+"""The calls of `shared_calls`, written once for neumann and once for sqlite3."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import neumann
+from bench.harness.orders import Order
+from bench.harness.shared_stores import TABLE, Neumann, Sqlite
+
+_COUNT = f"SELECT count(*) FROM {TABLE}"
+_JOB = {"invoice": 7}
+_HOUR_S = 3600
+
+
+@dataclass
+class Invoice:
+    """The model of the typed reads."""
+
+    account: str
+    currency: str
+    amount: int
+    memo: str
+
+
+class NeumannApplication(Neumann):
+    """Uses typed tables, transactions, counters and queues."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._invoices = self._db.table(TABLE, Invoice)
+        self._queue = self._db.queue("reminders")
+
+    def get_typed(self, key: str) -> object:
+        return self._invoices.get(key)
+
+    def get_many(self, keys: Sequence[str]) -> list[Any]:
+        return self._db.get_many(TABLE, keys)
+
+    def count(self) -> object:
+        return self._db.query(_COUNT).rows
+
+    def read_together(self, keys: Sequence[str]) -> list[Any]:
+        return self._db.transact(lambda tx: [tx.get(TABLE, key) for key in keys])
+
+    def change_together(self, keys: Sequence[str]) -> None:
+        def change(tx: neumann.SyncTransaction) -> None:
+            for key in keys:
+                row = tx.get(TABLE, key)
+                assert row is not None
+                tx.put(TABLE, key, _with_fee(row.value))
+
+        self._db.transact(change)
+
+    def increment(self) -> object:
+        return self._db.increment("limits", "requests", expires_in=_HOUR_S)
+
+    def add_job(self) -> None:
+        self._queue.put(_JOB)
+
+    def add_and_run_job(self) -> None:
+        self.add_job()
+        with self._queue.take() as job:
+            assert job.value == _JOB
+
+
+class SqliteApplication(Sqlite):
+    """Its queue has leases too, so a job takes three commits on both sides."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._db.executescript("""
+            CREATE TABLE limits (name TEXT PRIMARY KEY, used INTEGER, expires REAL) WITHOUT ROWID;
+            CREATE TABLE reminders (payload TEXT, visible_at REAL, deliveries INTEGER DEFAULT 0);
+            CREATE INDEX next_reminder ON reminders (visible_at);
+        """)
+
+    def get_typed(self, key: str) -> object:
+        return Invoice(**self.get(key))
+
+    def get_many(self, keys: Sequence[str]) -> list[Any]:
+        placeholders = ",".join("?" * len(keys))
+        texts = dict(self._db.execute(f"SELECT * FROM {TABLE} WHERE key IN ({placeholders})", keys))
+        return [json.loads(texts[key]) for key in keys]
+
+    def count(self) -> object:
+        return self._db.execute(_COUNT).fetchall()
+
+    def read_together(self, keys: Sequence[str]) -> list[Any]:
+        self._db.execute("BEGIN")
+        values = [self.get(key) for key in keys]
+        self._db.execute("COMMIT")
+        return values
+
+    def change_together(self, keys: Sequence[str]) -> None:
+        self._db.execute("BEGIN IMMEDIATE")
+        for key in keys:
+            self.put(key, _with_fee(self.get(key)))
+        self._db.execute("COMMIT")
+
+    def increment(self) -> object:
+        return self._db.execute(
+            "INSERT INTO limits VALUES ('requests', 1, ?) "
+            "ON CONFLICT (name) DO UPDATE SET used = used + 1 RETURNING used",
+            (time.time() + _HOUR_S,),
+        ).fetchall()
+
+    def add_job(self) -> None:
+        self._db.execute(
+            "INSERT INTO reminders (payload, visible_at) VALUES (?, ?)", (json.dumps(_JOB), time.time())
+        )
+
+    def add_and_run_job(self) -> None:
+        self.add_job()
+        now = time.time()
+        [(payload, *lease)] = self._db.execute(
+            "UPDATE reminders SET visible_at = ?, deliveries = deliveries + 1 "
+            "WHERE rowid = (SELECT rowid FROM reminders WHERE visible_at <= ? ORDER BY visible_at LIMIT 1) "
+            "RETURNING payload, rowid, deliveries",
+            (now + _HOUR_S, now),
+        ).fetchall()
+        assert json.loads(payload) == _JOB
+        self._db.execute("DELETE FROM reminders WHERE rowid = ? AND deliveries = ?", lease)
+
+
+Application = NeumannApplication | SqliteApplication
+
+
+def _with_fee(invoice: Order) -> Order:
+    return {**invoice, "amount": invoice["amount"] + 1}
