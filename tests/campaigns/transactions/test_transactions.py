@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from dataclasses import replace
 
@@ -44,14 +43,14 @@ def ignore_deletes(patch):
 
 
 def check_too_early(patch):
-    leads = Replica.leads.fget
+    """A leader accepts commits before it has applied the entries of earlier terms."""
+    patch.setattr(
+        Replica, "is_settled", property(lambda self: not self.has_ended and self.raft.role == "leader")
+    )
 
-    def leads_once_elected(self):
-        caller = sys._getframe(1).f_code.co_qualname
-        is_planted = caller in ("Proposer._check_ranges", "LeaderCalls.run", "LeaderCalls._is_worth_a_try")
-        return leads(self) or (is_planted and self.raft.role == "leader")
 
-    patch.setattr(Replica, "leads", property(leads_once_elected))
+def shorten_an_enclosing_range(patch):
+    patch.setattr("neumann.replica.ranges.max", lambda outer_end, inner_end: inner_end, raising=False)
 
 
 def trust_missing_history(patch):
@@ -81,6 +80,7 @@ def trust_refusal_of_resent_commit(patch):
         (ignore_writes_in_flight, "not serializable"),
         (ignore_deletes, "not serializable"),
         (check_too_early, "not serializable"),
+        (shorten_an_enclosing_range, "not serializable"),
         (trust_missing_history, "not serializable"),
         (trust_refusal_of_resent_commit, "applied twice"),
     ],

@@ -134,6 +134,10 @@ async def _read(tx: Transaction, random: Random, group: str) -> Step:
         row = await tx.get(ROWS, key := _key(random, group))
         return "get", key, [_plain(row)] if row else []
     limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
+    if random.random() < 0.4:  # Arbitrary bounds make the ranges of one transaction nest and overlap.
+        start, stop = sorted([_key(random, group), _key(random, random.choice(_GROUPS))])
+        scan = tx.scan(ROWS, start=start, stop=stop, limit=limit, reverse=reverse)
+        return "scan", (start, stop, limit, reverse), [_plain(row) async for row in scan]
     rows = [_plain(row) async for row in tx.scan(ROWS, prefix=group, limit=limit, reverse=reverse)]
     return "scan", (group, group + "~", limit, reverse), rows
 

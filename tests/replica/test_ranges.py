@@ -1,0 +1,22 @@
+"""`Ranges` merges the spans that a transaction has read, and must cover exactly their keys."""
+
+from itertools import combinations_with_replacement, product
+
+from neumann.replica.ranges import Ranges
+
+TABLES = ("t", "tt")
+BOUNDS = ("", "b", "d", "f")
+ROWS = list(product(TABLES, "abcdefg"))
+
+
+def test_any_three_spans_cover_the_union_of_their_keys():
+    """That includes nested, adjacent, empty, inverted and unbounded spans."""
+    for spans in combinations_with_replacement(product(TABLES, BOUNDS, BOUNDS), 3):
+        expected = {
+            (table, key)
+            for table, key in ROWS
+            for name, start, stop in spans
+            if name == table and start <= key and (not stop or key < stop)
+        }
+        ranges = Ranges(0, spans)
+        assert {row for row in ROWS if ranges.contains(*row)} == expected, spans
