@@ -1,7 +1,6 @@
 """Bugs of other Raft systems, and our tests against each: the index of `Bug N`.
 
-Each named test says `Bug N` (or `Bugs N and M`) in its docstring, and begins with a sentence about the bug.
-tests/test_known_bugs.py checks that, and that every row has a test or a reason. Rows keep their numbers.
+tests/test_known_bugs.py checks that every row has an existing test or a reason. Rows keep their numbers.
 tests/campaigns/mutations/table.py plants some of these bugs.
 """
 
