@@ -1,4 +1,4 @@
-"""Function calls for a put where one client waits for each: the same on every machine, however busy it is."""
+"""Function calls for a put where one client waits for each: a busy machine adds only those of timers."""
 
 from __future__ import annotations
 

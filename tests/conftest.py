@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,10 +16,10 @@ from tests.support import ports, remotes
 from tests.support.quick import is_quick
 
 # A slow machine is no failure: bench/ measures times, and no test asserts them.
-settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-# For the quick suite. `--hypothesis-seed` would conflict with hypothesis's own defaults where CI is set.
-settings.register_profile("fixed", settings.get_profile("shared"), derandomize=True, database=None)
-settings.load_profile("shared")
+settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# With new examples in each run, an unrelated change could fail. `--hypothesis-profile random` draws them.
+settings.register_profile("fixed", settings.get_profile("random"), derandomize=True, database=None)
+settings.load_profile("fixed")
 
 # A shell starts background jobs with SIGINT ignored. Tests send it, and their programs would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -45,6 +46,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if is_quick(item.nodeid):
             item.add_marker("quick")
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give a test that uses the module `random` the same numbers in each run."""
+    random.seed(item.nodeid)
 
 
 def pytest_collection_finish() -> None:

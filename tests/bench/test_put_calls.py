@@ -1,4 +1,4 @@
-"""What a put costs: the number of function calls, which is the same on every machine."""
+"""What a put costs: the number of function calls, which depends far less on load than its time does."""
 
 from __future__ import annotations
 

@@ -639,3 +639,20 @@ def test_a_symbolic_link_into_the_data_directory_is_inside_it(tmp_path):
     (tmp_path / "link").symlink_to(tmp_path / "data/backups")
     assert monitor._is_inside(f"{tmp_path}/link", f"{tmp_path}/data")
     assert not monitor._is_inside(f"{tmp_path}/data-backups", f"{tmp_path}/data")
+
+
+@simulated
+async def test_a_backup_of_the_future_leads_to_one_more(it):
+    """Bug: after a clock had been ahead, the leader took one backup after the other until that time came."""
+    it.world.clock.skew_ns += round(DAY_S * 1e9)
+    await it.start()
+    assert len(it.keys("manifest")) == 1
+    [host] = it.world.hosts
+    await host.stop()
+    it.world.clock.skew_ns -= round(DAY_S * 1e9)
+    await host.boot()
+    await asyncio.sleep(30)
+    backups = it.keys("manifest")
+    assert len(backups) == 2
+    await asyncio.sleep(300)
+    assert it.keys("manifest") == backups

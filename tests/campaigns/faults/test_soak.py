@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(why_impossible() != "", reason=why_impossible())
 def soak(tmp_path: Path, *words: str, timeout_s: float) -> dict[str, Any]:
     """The report of a run of scripts/campaign soak, which must have passed."""
     found = tmp_path / "report.json"
-    command = [sys.executable, "-m", "tests.campaigns.faults", *words, "--json", str(found)]
+    command = [sys.executable, "-m", "tests.campaigns.faults", *words, "--seed", "1", "--json", str(found)]
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=timeout_s)
     except subprocess.TimeoutExpired as error:

@@ -1,8 +1,7 @@
-"""Dozens of random recovery targets in each run of the tests. scripts/campaign pitr tests any number."""
+"""Dozens of recovery targets from fixed seeds. scripts/campaign pitr tests any number."""
 
 from __future__ import annotations
 
-import secrets
 from pathlib import Path
 
 import pytest
@@ -15,18 +14,10 @@ from neumann.restore.path import Stop
 from tests.campaigns.pitr.campaign import WrongResult, run_seed
 
 
-@pytest.mark.parametrize("seed", [3, 8, 21])
+@pytest.mark.parametrize("seed", [3, 8, 21, 34, 55, 89])
 def test_fixed_seeds(tmp_path: Path, seed: int) -> None:
     counted = run_seed(seed, str(tmp_path))
     assert counted["targets"] == counted["reached"] + sum(n for k, n in counted.items() if k[:4] == "exit")
-
-
-def test_fresh_seeds(tmp_path: Path) -> None:
-    first = secrets.randbelow(1 << 32)
-    print(f"scripts/campaign pitr --targets 60 --seed {first}")
-    for number in range(3):
-        (tmp_path / str(number)).mkdir()
-        run_seed(first + number, str(tmp_path / str(number)))
 
 
 @pytest.mark.parametrize(

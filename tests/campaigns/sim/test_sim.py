@@ -1,4 +1,4 @@
-"""Whole clusters under faults, on fixed seeds and on new ones; and the simulation's own promises.
+"""Whole clusters under faults, on fixed seeds, and the simulation's own promises.
 
 A failing seed prints the line that repeats it. scripts/campaign sim runs any number of seeds.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import secrets
 import signal
 import subprocess
 import sys
@@ -23,7 +22,6 @@ from tests.campaigns.sim import campaign, scenario
 from tests.campaigns.sim.faults import KINDS, draw
 from tests.campaigns.sim.scenario import Report
 
-FRESH_SEEDS = 6
 LOST_PAGES_SEED = 21
 """After a restart, a node trusted pages that a failed fsync had lost, and a committed entry was gone."""
 LATE_RELEASE_SEED = 930248
@@ -43,10 +41,8 @@ def test_a_seed_that_failed_once(seed: int) -> None:
     check(scenario.run(seed))
 
 
-@pytest.mark.parametrize("number", range(FRESH_SEEDS))
-def test_a_fresh_seed(number: int) -> None:
-    seed = 1_000_000 + secrets.randbelow(1_000_000_000)
-    print(f"fresh seed: scripts/campaign sim --seeds {seed}", flush=True)
+@pytest.mark.parametrize("seed", range(100, 106))
+def test_a_seed(seed: int) -> None:
     check(scenario.run(seed))
 
 
