@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from neumann.errors import (
     BackPressure,
@@ -26,14 +26,15 @@ from neumann.format.node_files import Identity
 from neumann.replica.context import Context
 from neumann.replica.metrics import Histogram
 from neumann.replica.repair import Repair, as_error
-from neumann.replica.responses import Sink, Version
-from neumann.store.store import COLD
+from neumann.replica.responses import ReadSink, Version
 
 READ_INDEX = "leader.read_index"
 LEADER_WAIT_S = 5.0
 _RETRY_S = 0.02
 _READ_BYTES = 256
 """Memory that a waiting read takes besides its key."""
+_SERVED_BYTES_MAX = 4 * 1024 * 1024
+"""Once the values of one run exceed this size, its other reads are postponed."""
 _REPLY_TIMEOUTS = 2
 """Wait this many election timeouts for the leader's reply: after that, another node may lead."""
 
@@ -46,7 +47,8 @@ class Reader:
 
     A stale read needs no round. An I/O thread reads rows that are not in memory, so the event loop never
     waits for the disk. A read has no task and no future of its own. The memory of waiting reads is limited by
-    `[raft] proposal_bytes_max`.
+    `[raft] proposal_bytes_max`. Reads that a sink has no memory for go back to it, so a slow client does not
+    use up that limit.
     """
 
     def __init__(self, context: Context, repair: Repair) -> None:
@@ -69,33 +71,35 @@ class Reader:
 
     # --- what callers do -------------------------------------------------------------------------
 
-    def submit(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> None:
+    def submit(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str]) -> None:
         """Read rows linearizably; each id is completed through its sink exactly once."""
         if self._context.reads_alone:
             self._submit_now(sink, ids, rows, self._metrics.get_seconds)
-        elif run := self._take(sink, ids, rows):
+        elif run := self._take(sink, ids, rows, self._metrics.get_seconds):
             self._waiting.runs.append(run)
             self._schedule()
 
-    def submit_stale(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> None:
+    def submit_stale(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str]) -> None:
         """Read this node's present state. Only reads from disk wait."""
         self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
 
-    def _submit_now(self, sink: Sink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram) -> None:
+    def _submit_now(
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+    ) -> None:
         if self._ended is not None:
             sink.failed(ids, self._ended)
             sink.flush()
             return
         arrived_ns = self._clock.monotonic_ns()
-        peeked = self._store.peek_all(rows)
-        if COLD not in peeked:
-            sink.got(ids, cast("list[Version | None]", peeked))
+        if sink.is_full:
+            sink.postponed(ids, rows)
+        elif (peeked := self._store.peek_some(rows, _SERVED_BYTES_MAX)) is not None:
+            versions, _ = peeked
+            _deliver(sink, ids, rows, versions)
             sink.flush()
-        elif run := self._take(sink, ids, rows):
+            seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(versions))
+        elif run := self._take(sink, ids, rows, seconds):
             self._serve_cold(run)
-        else:
-            return
-        seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(ids))
 
     def barrier(self) -> asyncio.Future[int]:
         """A read of no row: when the future is done, this node's state is fresh. It returns the index."""
@@ -137,9 +141,6 @@ class Reader:
             done = self._rounds.pop(token)
             for waiter in done.barriers:
                 _settle(waiter.future, index)
-            now = self._clock.monotonic_ns()
-            for run in done.runs:
-                self._metrics.get_seconds.observe_ns(now - run.arrived_ns, len(run.ids))
             self._serve(done.runs)
         waiting = self._waiting
         if waiting.runs or waiting.barriers or waiting.peer_requests:
@@ -166,15 +167,18 @@ class Reader:
         waiting, self._waiting = self._waiting, _Round()
         self._fail(waiting, error)
 
-    def _take(self, sink: Sink, ids: Sequence[int], rows: Sequence[str]) -> _Run | None:
+    def _take(
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+    ) -> _Run | None:
         """Count these reads as waiting. If too many wait already, refuse them and return None.
 
         Reads that come together are always taken if no others wait.
         """
-        cost, waiting = sum(map(len, rows)) + _READ_BYTES * len(rows), self._waiting_bytes
+        cost = sum(map(len, rows)) + _READ_BYTES * len(rows)
+        waiting = self._waiting_bytes
         if not waiting or waiting + cost <= self._waiting_bytes_max:
             self._waiting_bytes += cost
-            return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost)
+            return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost, seconds)
         text = f"{waiting} bytes of reads wait already; the limit is {self._waiting_bytes_max}"
         sink.failed(ids, BackPressure(text, remedy="wait for responses before sending more"))
         sink.flush()
@@ -259,7 +263,8 @@ class Reader:
     def _fail_expired(self, error: NeumannError) -> None:
         """Fail the reads that have waited for LEADER_WAIT_S."""
         before_ns = self._clock.monotonic_ns() - int(LEADER_WAIT_S * 1e9)
-        waiting, expired = self._waiting, _Round()
+        waiting = self._waiting
+        expired = _Round()
         expired.runs = [run for run in waiting.runs if run.arrived_ns <= before_ns]
         expired.barriers = [waiter for waiter in waiting.barriers if waiter.arrived_ns <= before_ns]
         if expired:
@@ -284,32 +289,54 @@ class Reader:
     # --- replies ---------------------------------------------------------------------------------
 
     def _serve(self, runs: Sequence[_Run]) -> None:
-        touched: dict[Sink, None] = {}
+        unflushed_bytes: dict[ReadSink, int] = {}
         for run in runs:
-            peeked = self._store.peek_all(run.rows)
-            if COLD in peeked:
+            sink = run.sink
+            if sink.is_full:
+                self._complete(run, [])
+            elif (peeked := self._store.peek_some(run.rows, _SERVED_BYTES_MAX)) is None:
                 self._serve_cold(run)
             else:
-                self._waiting_bytes -= run.cost
-                run.sink.got(run.ids, cast("list[Version | None]", peeked))
-                touched[run.sink] = None
-        for sink in touched:
+                versions, size = peeked
+                self._complete(run, versions)
+                unflushed_bytes[sink] = unflushed_bytes.get(sink, 0) + size
+                if unflushed_bytes[sink] > _SERVED_BYTES_MAX:  # only a flush shows whether it is full
+                    del unflushed_bytes[sink]
+                    sink.flush()
+        for sink in unflushed_bytes:
             sink.flush()
 
     def _serve_cold(self, run: _Run) -> None:
-        sink, ids, rows, _, cost = run
+        sink = run.sink
+
+        def read() -> list[Version | None]:
+            return [] if sink.is_full else self._store.get_some(run.rows, _SERVED_BYTES_MAX)
 
         def done(versions: Any, error: BaseException | None) -> None:
-            self._waiting_bytes -= cost
             if error is None:
-                sink.got(ids, versions)
+                self._complete(run, [] if sink.is_full else versions)
             else:
-                sink.failed(ids, as_error(error))
+                self._waiting_bytes -= run.cost
+                sink.failed(run.ids, as_error(error))
             sink.flush()
 
-        self._repair.submit(
-            self._context.io_threads.read, lambda: [self._store.get(row) for row in rows], done
-        )
+        self._repair.submit(self._context.io_threads.read, read, done)
+
+    def _complete(self, run: _Run, versions: Sequence[Version | None]) -> None:
+        self._waiting_bytes -= run.cost
+        run.seconds.observe_ns(self._clock.monotonic_ns() - run.arrived_ns, len(versions))
+        _deliver(run.sink, run.ids, run.rows, versions)
+
+
+def _deliver(
+    sink: ReadSink, ids: Sequence[int], rows: Sequence[str], versions: Sequence[Version | None]
+) -> None:
+    """Give the sink the versions of the first rows, and postpone the others."""
+    count = len(versions)
+    if count < len(ids):
+        sink.postponed(ids[count:], rows[count:])
+        ids = ids[:count]
+    sink.got(ids, versions)
 
 
 async def request_read_index(context: Context) -> int:
@@ -322,7 +349,8 @@ async def request_read_index(context: Context) -> int:
     Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no reply
     comes.
     """
-    address, own = context.leader_elsewhere, context.identity
+    address = context.leader_elsewhere
+    own = context.identity
     if not address:
         raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
     timeout_s = _REPLY_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
@@ -367,11 +395,12 @@ class _Round:
 class _Run(NamedTuple):
     """Reads that came together from one sink. `cost`: their memory until they are served, in bytes."""
 
-    sink: Sink
+    sink: ReadSink
     ids: Sequence[int]
     rows: Sequence[str]
     arrived_ns: int
     cost: int
+    seconds: Histogram
 
 
 class _Waiter(NamedTuple):

@@ -1,4 +1,4 @@
-"""`Sink`: where the replies to requests go. `end_all`: close several things, whatever fails."""
+"""`Sink` and `ReadSink`: where replies go. `end_all`: close several things, whatever fails."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ End = Callable[[], Awaitable[object] | None]
 
 
 class Sink(Protocol):
-    """Takes the replies of many requests at once, on the event loop. It gets each id exactly once.
+    """Takes the replies to many writes at once, on the event loop. It gets each id exactly once.
 
     The RPC server has one for each connection, so a request needs no future and no task. That matters for
     speed.
@@ -28,8 +28,29 @@ class Sink(Protocol):
         """ids[i] was committed at first_index + i. `outcomes` None: all were applied."""
         ...
 
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        """All of these requests failed with this error."""
+        ...
+
+    def flush(self) -> None:
+        """Send the collected replies: no more follow for now."""
+        ...
+
+
+class ReadSink(Protocol):
+    """Takes the replies to many gets at once, on the event loop. It gets each id exactly once."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has no memory for more rows now. Any thread may ask."""
+        ...
+
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
         """The requested rows; None for an absent one."""
+        ...
+
+    def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        """Submit these gets again: the sink was full, or the rows before them were too large for one turn."""
         ...
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
@@ -45,6 +66,7 @@ class FutureSink:
     """The sink of a single request, whose caller awaits `future`."""
 
     __slots__ = ("future",)
+    is_full = False
 
     def __init__(self) -> None:
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -56,6 +78,9 @@ class FutureSink:
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
         if not self.future.done():
             self.future.set_result(rows[0])
+
+    def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        raise AssertionError("the first row is always served to a sink that is not full")
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         if not self.future.done():

@@ -3,7 +3,7 @@
 The hot path: one pass over the received bytes collects all writes and all gets of a connection. They go to
 the node as two runs, and the responses to a batch leave in one write. A write or get costs no task, future or
 object of its own. The single writes of many connections make one run (write_batching.py). Other methods run
-as tasks.
+as tasks. Large responses slow the connection down (flow_control.py).
 
 Bad bytes end the connection; a bad request gets an error as its response. Nothing above the size limit is
 decoded.
@@ -50,6 +50,7 @@ from neumann.server.access import (
     refusal,
 )
 from neumann.server.audit import log_call
+from neumann.server.flow_control import FlowControl
 from neumann.server.listener import Listener
 from neumann.server.write_batching import WriteBatcher
 
@@ -58,7 +59,6 @@ log = logging.getLogger(__name__)
 _SILENT_S = 30.0
 """After this time a connection without a complete request is closed, or sooner if a new one needs its
 slot."""
-_UNREAD_BYTES_MAX = 64 * 1024 * 1024
 _ANONYMOUS_BYTES_MAX = 512 * 1024
 """The largest message of a caller without a credential, where one is required. One read is 256 KiB."""
 _TASKS_MAX = 1000
@@ -86,7 +86,8 @@ class RpcServer:
         self.is_closed = False
         self.batcher = WriteBatcher(node)
         self.packer = rpc.RunPacker()
-        self._last_page: tuple[Page | None, bytes] = None, b""
+        self._last_page: Page | None = None
+        self._last_page_packed = b""
         self._listener = Listener(
             lambda: _Connection(self),
             self.access.tls,
@@ -112,9 +113,10 @@ class RpcServer:
         """A response as bytes. A page that goes to many watchers in a row is packed once."""
         if type(result) is not Page:
             return rpc.pack((rpc.RESPONSE, call_id, None, result))
-        if result is not self._last_page[0]:
-            self._last_page = result, rpc.pack(result)
-        return rpc.response_with(call_id, self._last_page[1])
+        if result is not self._last_page:
+            self._last_page_packed = rpc.pack(result)
+            self._last_page = result
+        return rpc.response_with(call_id, self._last_page_packed)
 
     def _reauthorize(self) -> None:
         for connection in list(self.connections):
@@ -144,6 +146,8 @@ class _Connection(asyncio.Protocol):
         self._node = server.node
         self._transport: asyncio.Transport | None = None
         self._together: CoalescingWriter
+        self._flow: FlowControl
+        self.is_full = False
         self._decoder: rpc.RequestDecoder | None = None
         self._message_bytes = 0
         self._is_spare = False
@@ -154,12 +158,17 @@ class _Connection(asyncio.Protocol):
         self._responses: list[tuple[int, int, object, object]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether it has not sent a complete request yet."""
+        return self._silence is not None
+
     # --- in --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         connections = self._server.connections
         spare = len(connections) - self._node.config.limits.connections_max
-        if spare >= 0 and (silent := next((one for one in connections if one._silence), None)):
+        if spare >= 0 and (silent := next((one for one in connections if one.is_silent), None)):
             silent.abort()
             spare -= 1
         if self._server.is_closed or spare >= _SPARE_CONNECTIONS:  # the server may close after the accept
@@ -168,9 +177,10 @@ class _Connection(asyncio.Protocol):
         self._is_spare = spare >= 0
         self._transport = cast(asyncio.Transport, transport)
         self._together = CoalescingWriter(self._transport)
-        self._transport.set_write_buffer_limits(high=_UNREAD_BYTES_MAX)
+        self._flow = FlowControl(self._node, self, self._transport)
         connections[self] = None
-        self._name, self._host = name_of_peer(transport), host_of(transport)
+        self._name = name_of_peer(transport)
+        self._host = host_of(transport)
         self.authorize()
         self._silence = asyncio.get_running_loop().call_later(_SILENT_S, self.abort)
 
@@ -212,7 +222,10 @@ class _Connection(asyncio.Protocol):
         return refusal(self._caller, METHODS.get(name, "operate"), name)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self._transport is not None:
+            self._flow.close()
         self._transport = None
+        self.is_full = True  # no more rows are read for it
         self._end_silence()
         self._server.connections.pop(self, None)
         for task in self._tasks:
@@ -221,9 +234,11 @@ class _Connection(asyncio.Protocol):
             self._node.connection_closed(self._reply)
 
     def pause_writing(self) -> None:
-        """Close the connection of a client that sends requests and does not read the responses."""
-        log.warning("closing the connection of a client that does not read its responses")
-        self.abort()
+        self.is_full = True
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        self._flow.drained()
 
     def abort(self) -> None:
         """End the connection now."""
@@ -235,6 +250,8 @@ class _Connection(asyncio.Protocol):
         """HOT PATH. A client that waits for each response sends one whole message at a time. Until other
         bytes come, it needs no stream decoder: those of many connections don't fit into the processor's
         cache."""
+        if self.is_full:
+            self._flow.regulate_input()
         if self._decoder is None:
             try:
                 message = msgpack.unpackb(
@@ -391,6 +408,9 @@ class _Connection(asyncio.Protocol):
             for i, row in zip(ids, rows, strict=True)
         ]
 
+    def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        self._flow.postpone(ids, rows)
+
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         plain = rpc.error_to_wire(error)
         self._responses += [(1, i, plain, None) for i in ids]
@@ -422,7 +442,7 @@ class _Connection(asyncio.Protocol):
         """Carry out one request and send its response, whatever happens."""
         result = "outcome_unknown"
         try:
-            packed = self._server.pack_response(call_id, await self._perform(method, params))
+            packed = self._server.pack_response(call_id, await self._flow.run(self._perform, method, params))
             result = "done"
         except NeumannError as error:
             packed = rpc.pack((rpc.RESPONSE, call_id, rpc.error_to_wire(error), None))
@@ -488,7 +508,8 @@ def _hello(
             f"the cluster is on timeline {own.timeline} now, and the client knew {timeline}",
             remedy="it was restored: reconnect, and check what was read before",
         )
-    raft, bounds = replica.raft, node.config.limits
+    raft = replica.raft
+    bounds = node.config.limits
     return {
         "cluster_id": own.cluster_id,
         "timeline": str(own.timeline),

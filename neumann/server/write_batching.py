@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from neumann.errors import NeumannError
 from neumann.format import rpc
 from neumann.node.node import Node
-from neumann.replica.responses import Version
 
 
 class WriteBatcher:
@@ -48,9 +47,6 @@ class _BatchSink:
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         results = enumerate(outcomes or [0] * len(ids), first_index)
         self._responses += zip(ids, [None] * len(ids), results, strict=True)
-
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        raise AssertionError("only writes are batched")
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         plain = rpc.error_to_wire(error)

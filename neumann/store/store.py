@@ -101,20 +101,40 @@ class LsmTree:
                 return peeked
         return None
 
-    def peek_all(self, rows: Sequence[str]) -> list[PeekResult]:
-        """HOT PATH. `peek` of each row. A row that was written or read recently costs no call."""
-        if self._levels.frozen:
-            return [self.peek(row) for row in rows]
-        written, read = self._levels.active.rows.get, self.rows.young().get
-        results: list[PeekResult] = []
-        hits = 0
+    def peek_some(self, rows: Sequence[str], bytes_max: int) -> tuple[list[Version | None], int] | None:
+        """HOT PATH. The versions of the first rows, and the size of their values. It stops after the row that
+        exceeds `bytes_max`, and returns None if one needs a disk read.
+
+        A row that was written or read recently costs no call."""
+        written = self._levels.active.rows.get
+        read = self.rows.young().get
+        is_cache_current = not self._levels.frozen
+        versions: list[Version | None] = []
+        hits = size = 0
         for row in rows:
             version = written(row)
-            if version is None and (version := read(row)) is not None:
-                hits += 1
-            results.append(version or self.peek(row))
+            if version is None:
+                if is_cache_current and (version := read(row)) is not None:
+                    hits += 1
+                elif (peeked := self.peek(row)) is COLD:
+                    return None
+                else:
+                    version = peeked
+            versions.append(version)
+            if version is not None and (size := size + len(version[0] or b"")) > bytes_max:
+                break
         self.rows.hits += hits
-        return results
+        return versions, size
+
+    def get_some(self, rows: Sequence[str], bytes_max: int) -> list[Version | None]:
+        """`get` of the first rows. It stops after the row that exceeds `bytes_max`."""
+        versions: list[Version | None] = []
+        size = 0
+        for row in rows:
+            versions.append(version := self.get(row))
+            if version is not None and (size := size + len(version[0] or b"")) > bytes_max:
+                break
+        return versions
 
     def get(self, row: str) -> Version | None:
         """The same as `peek`, but it reads the disk if necessary. Any thread may call it."""

@@ -35,7 +35,9 @@ def check_reads(store: LsmTree, view: View, model: Rows, rng: random.Random) -> 
         assert store.get(row) == view.get(row) == expected
         assert store.peek(row) == expected, "what was read is cached"
     every = [*model, "t\0none"]
-    assert store.peek_all(every) == [store.peek(row) for row in every]
+    versions = store.get_some(every, 1 << 30)
+    assert versions == [store.peek(row) for row in every]
+    assert store.peek_some(every, 1 << 30) == (versions, sum(len(one[0] or b"") for one in versions if one))
     assert view.scan() == live(model)
     bounds = ["", *rng.choices([*model, "a", "t\0", "zz"], k=3)]
     for start in bounds:

@@ -1,0 +1,164 @@
+"""Slows an RPC connection down to the speed at which its client reads, so that the node's memory is bounded.
+
+A small request can have a large response, and its size is known only afterwards. So reads run without a limit
+until the connection's send buffer is full. Then the node keeps their requests instead of their results, and
+serves them in turns as the buffer drains. That is safe, because a read changes nothing and may take effect at
+any time before its response.
+
+Writes and the messages of peers have small responses, and continue meanwhile. Only when too much has piled up
+does the node stop reading from the socket. None of this needs the client's cooperation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from neumann.errors import NeumannError
+from neumann.node.node import Node
+from neumann.replica.responses import ReadSink, Version
+
+_LARGE_READS = ("get", "scan", "query", "tables", "log.read", "segment.read", "snapshot.read", "table.read")
+"""The methods besides `watch` that change nothing and may have a large result."""
+
+_FULL_BYTES = 4 * 1024 * 1024
+_BACKLOG_BYTES_MAX = 16 * 1024 * 1024
+"""With more unsent responses and postponed gets than this, no further request is read."""
+_GET_BYTES = 256
+"""The memory of a postponed get, besides its key."""
+_GETS_PER_TURN = 1000
+
+
+class FlowControl:
+    """Decides when the reads of one connection run."""
+
+    def __init__(self, node: Node, connection: ReadSink, transport: asyncio.Transport) -> None:
+        transport.set_write_buffer_limits(high=_FULL_BYTES)
+        self._node = node
+        self._connection = connection
+        self._transport = transport
+        self._has_drained = asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._is_input_paused = False
+        self._postponed: deque[tuple[int, str]] = deque()
+        self._postponed_bytes = 0
+        self._resubmitting: asyncio.Task[None] | None = None
+
+    def close(self) -> None:
+        """Drop the postponed gets, because the connection has ended."""
+        self._postponed.clear()
+        if self._resubmitting is not None:
+            self._resubmitting.cancel()
+
+    def drained(self) -> None:
+        """Continue, because the send buffer is no longer full."""
+        self._has_drained.set()
+        self.regulate_input()
+
+    def regulate_input(self) -> None:
+        """Stop or resume reading requests, according to the backlog."""
+        transport = self._transport
+        if transport.is_closing():
+            return
+        must_pause = transport.get_write_buffer_size() + self._postponed_bytes > _BACKLOG_BYTES_MAX
+        if must_pause == self._is_input_paused:
+            return
+        self._is_input_paused = must_pause
+        if must_pause:
+            transport.pause_reading()
+        else:
+            transport.resume_reading()
+
+    async def _wait_for_memory(self) -> None:
+        await asyncio.sleep(0)  # a client that reads fast must not starve the node
+        if self._connection.is_full:
+            self._has_drained.clear()
+            await self._has_drained.wait()
+
+    # --- reads that run as tasks -----------------------------------------------------------------
+
+    async def run(
+        self, perform: Callable[[str, Sequence[Any]], Awaitable[Any]], method: str, params: Sequence[Any]
+    ) -> Any:
+        """Perform a request, and return its result at a time when it may be sent. A read may run twice."""
+        if method == "watch":
+            return await self._watch(params)
+        if method not in _LARGE_READS:
+            return await perform(method, params)
+        was_full = self._connection.is_full
+        if not was_full:
+            result = await perform(method, params)
+            if not self._connection.is_full:
+                return result
+            del result
+        return await self._read_in_turn(partial(perform, method, params))
+
+    async def _read_in_turn(self, read: Callable[[], Awaitable[Any]]) -> Any:
+        async with self._turn:
+            await self._wait_for_memory()
+            return await read()
+
+    async def _watch(self, params: Sequence[Any]) -> Any:
+        """A long poll must not wait for changes while it has the turn."""
+        page = await self._node.call("watch", params)
+        if not (page.changes and self._connection.is_full):
+            return page
+        del page
+        table, prefix, since, _, timeline = params
+        return await self._read_in_turn(lambda: self._node.watching.read(table, prefix, since, 0, timeline))
+
+    # --- gets ------------------------------------------------------------------------------------
+
+    def postpone(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        """Submit these gets again when their rows may be sent."""
+        if self._transport.is_closing():
+            return
+        self._postponed.extend(zip(ids, rows, strict=True))
+        self._postponed_bytes += sum(map(len, rows)) + _GET_BYTES * len(rows)
+        self.regulate_input()
+        if self._resubmitting is None:
+            self._resubmitting = asyncio.get_running_loop().create_task(self._resubmit())
+
+    async def _resubmit(self) -> None:
+        """Serve the postponed gets in their order, with one run in flight."""
+        while self._postponed:
+            await self._wait_for_memory()
+            ids, rows = zip(*islice(self._postponed, _GETS_PER_TURN), strict=True)
+            turn = _Turn(self._connection)
+            self._node.submit_gets(turn, ids, rows, stale=False)
+            await turn.has_ended.wait()
+            for _ in range(turn.completed):
+                _, row = self._postponed.popleft()
+                self._postponed_bytes -= len(row) + _GET_BYTES
+            self.regulate_input()
+        self._resubmitting = None
+
+
+class _Turn:
+    """The sink of one run of postponed gets. It is never full, so that other reads can't starve them."""
+
+    is_full = False
+
+    def __init__(self, connection: ReadSink) -> None:
+        self.completed = 0
+        self.has_ended = asyncio.Event()
+        self._connection = connection
+
+    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
+        self.completed += len(ids)
+        self._connection.got(ids, rows)
+
+    def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
+        """They are still in the connection's queue."""
+
+    def failed(self, ids: Sequence[int], error: NeumannError) -> None:
+        self.completed += len(ids)
+        self._connection.failed(ids, error)
+
+    def flush(self) -> None:
+        self._connection.flush()
+        self.has_ended.set()
