@@ -40,6 +40,7 @@ from neumann.node.inputs import (
 )
 from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import Scans
+from neumann.node.rejoin import Rejoin
 from neumann.replica.replica import Replica
 from neumann.snapshot import listing
 from neumann.snapshot.transfer import CHUNK_BYTES_MAX
@@ -131,6 +132,7 @@ class Admin:
     """Runs the operations of one node, and holds what their handlers need."""
 
     host: Host
+    rejoin: Rejoin
     leader_calls: LeaderCalls
     scans: Scans
     counts: SnapshotCounts
@@ -504,5 +506,5 @@ async def post_rejoin(admin: Admin, inputs: Inputs) -> Result:
         raise BadInput(
             f"the data directory of this node is {paths.root}, and not {expected}", remedy="--admin URL"
         )
-    aside_id = await within(inputs["timeout_s"], admin.host.rejoin())
+    aside_id = await within(inputs["timeout_s"], admin.rejoin.run())
     return {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}

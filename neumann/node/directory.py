@@ -7,20 +7,27 @@ whatever is there now.
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
-from neumann.env import Disk
+from neumann.env import Clock, Disk, IoThread
+from neumann.env.files import is_full
 from neumann.env.interfaces import Lock
-from neumann.errors import InUse, StorageFailed, directory_lost
+from neumann.errors import DiskFull, InUse, RefusedByState, StorageFailed, directory_lost
 from neumann.format import names
 from neumann.format.names import Paths
-from neumann.wal import Log
+from neumann.replica.replica import Replica
+from neumann.wal import Log, Synced
 
 log = logging.getLogger(__name__)
 
+_CHECK_S = 0.5
+_OVERDUE_NS = 1_500_000_000
 _CHANGES = frozenset({"link", "make_dir", "make_dirs", "remove_tree", "rename", "symlink", "unlink"})
 
 
@@ -47,7 +54,8 @@ class DataDirectory:
 
     def unlock(self) -> None:
         """Release the lock, if it is held."""
-        lock, self._lock, self._inodes = self._lock, None, {}
+        lock, self._lock = self._lock, None
+        self._inodes = {}
         if lock is not None:
             lock()
 
@@ -60,7 +68,8 @@ class DataDirectory:
     def forget_state(self) -> None:
         """The replica was closed: an install or a rejoin may move its directories."""
         root = self._paths.root
-        self._inodes, self._segments = {p: inode for p, inode in self._inodes.items() if p == root}, {}
+        self._inodes = {path: inode for path, inode in self._inodes.items() if path == root}
+        self._segments = {}
 
     def check(self, wal: Log | None) -> None:
         """Set `error` if the directory or the open segment is lost. The log must not be written concurrently,
@@ -117,6 +126,95 @@ class DataDirectory:
         if not self._has_warned:
             self._has_warned = True
             log.warning("can't check that %s is still in place: %s", self._paths.root, error)
+
+
+class DirectoryWatch:
+    """Checks the directory periodically, and calls `fail` when it is lost. `replica` returns the open one."""
+
+    def __init__(
+        self,
+        directory: DataDirectory,
+        clock: Clock,
+        io_thread: IoThread,
+        replica: Callable[[], Replica | None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._directory = directory
+        self._clock = clock
+        self._io_thread = io_thread
+        self._replica = replica
+        self._fail = fail
+        self._checked_ns = 0
+
+    async def run(self) -> None:
+        """Check until the directory is lost. An idle node has no write at stake, and checks half as often."""
+        while self._directory.error is None:
+            synced = self._synced()
+            await asyncio.sleep(_CHECK_S)
+            if synced == self._synced():
+                await asyncio.sleep(_CHECK_S)
+            await self._check()
+
+    def check_if_overdue(self) -> None:
+        """Call it before a write in an in-process store, whose application may have blocked the loop and so
+        the periodic check. Without other members, the log is never truncated."""
+        now_ns = self._clock.monotonic_ns()
+        if now_ns - self._checked_ns > _OVERDUE_NS:
+            replica = self._replica()
+            self._directory.check(None if replica is None else replica.wal)
+            self._checked(now_ns)
+
+    async def check_at_stop(self) -> None:
+        """Raise if the directory is lost. A stop must not look clean if the last writes went into deleted
+        files, and during a handover nothing waits for the node's failure any more."""
+        await self._check()
+        if self._directory.error is not None:
+            raise self._directory.error
+
+    def _synced(self) -> Synced | None:
+        replica = self._replica()
+        return None if replica is None else replica.wal.synced
+
+    async def _check(self) -> None:
+        replica = self._replica()
+        started_ns = self._clock.monotonic_ns()
+        io_thread = self._io_thread if replica is None else replica.io_threads.wal
+        wal = None if replica is None else replica.wal
+        await io_thread.run(partial(self._directory.check_and_renew_lock, wal))
+        self._checked(started_ns)
+
+    def _checked(self, started_ns: int) -> None:
+        self._checked_ns = started_ns
+        if (error := self._directory.error) is not None:
+            if (replica := self._replica()) is not None:
+                replica.fail(error)
+            self._fail(error)
+
+
+@contextmanager
+def explaining_errors(paths: Paths) -> Iterator[None]:
+    """Turn the errors of a directory that can't be used into refusals with a remedy."""
+    try:
+        yield
+    except PermissionError as error:
+        raise RefusedByState(
+            f"{paths.root} can't be written: {error}",
+            remedy="chown -R it to the user that runs neumann",
+        ) from error
+    except (FileNotFoundError, NotADirectoryError) as error:
+        if error.filename not in (paths.root, paths.lock):
+            raise
+        what = f"{paths.root} is not a directory: it is below a file, or is one, or links to nothing"
+        raise RefusedByState(what, remedy="name a directory as data_dir") from error
+    except OSError as error:
+        if error.errno == errno.EROFS:
+            raise RefusedByState(
+                f"{paths.root} is on a read-only file system",
+                remedy="mount it writable, or name another directory",
+            ) from error
+        if not is_full(error):
+            raise
+        raise DiskFull(f"{paths.root}: not enough disk space: {error}", remedy="free disk space") from error
 
 
 class _GuardedDisk:

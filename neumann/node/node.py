@@ -23,7 +23,7 @@ from neumann.node import counting, failover, fencing, log_reads, operations, rej
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
 from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
-from neumann.node.host import Host
+from neumann.node.life_cycle import LifeCycle
 from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import LocalReads, Queries, ScanPage, Scans
 from neumann.node.rejoin import Departure
@@ -32,15 +32,16 @@ from neumann.node.watching import Watching
 from neumann.query.statement import Params, QueryResult
 from neumann.replica import archiving, reader
 from neumann.replica.replica import Replica
-from neumann.replica.responses import FutureSink, Sink, Version, as_version, end_all
+from neumann.replica.responses import FutureSink, ReadSink, Sink, Version, as_version, end_all
 from neumann.snapshot import transfer
 
 
 class Node:
     """A node, from `start` to `stop`."""
 
-    def __init__(self, host: Host) -> None:
-        self.host = host
+    def __init__(self, life_cycle: LifeCycle) -> None:
+        self.life_cycle = life_cycle
+        self.host = host = life_cycle.host
         self.config = host.config
         self.env = host.env
         self.paths = host.paths
@@ -56,15 +57,17 @@ class Node:
         self.watching = Watching(self._reads, host.config.limits)
         self.transactions = Transactions(self._reads, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
-        self.admin = Admin(host, self._leader_calls, self.scans, self.counts, self._restore_points)
+        self.admin = Admin(
+            host, life_cycle.rejoin, self._leader_calls, self.scans, self.counts, self._restore_points
+        )
 
     @classmethod
     async def start(cls, config: Config, env: Env, *, bootstrap: bool = False) -> Node:
         """Start a node. It may have to wait before it serves: see `serving`. A NeumannError means that it
         refused to start and changed nothing."""
-        host = Host(config, env, bootstrap=bootstrap)
-        await host.start()
-        return cls(host)
+        life_cycle = LifeCycle(config, env, bootstrap=bootstrap)
+        await life_cycle.start()
+        return cls(life_cycle)
 
     async def hand_over(self) -> None:
         """Archive the tail of the log and let another voter lead. Call it before `stop`, while this node
@@ -102,7 +105,8 @@ class Node:
 
     def is_member(self, name: str) -> bool:
         """Whether this is the id of a configured node or of a member."""
-        own, replica = self.config.node, self.replica
+        own = self.config.node
+        replica = self.replica
         if name == own.id or name in own.peers:
             return True
         return replica is not None and replica.raft.configuration.member(name) is not None
@@ -122,10 +126,12 @@ class Node:
 
     async def call(self, method: str, params: Sequence[Any]) -> Any:
         """Carry out an RPC method, except the hot ones. BadInput for an unknown method or bad parameters."""
-        disk, paths, run = self.env.disk, self.paths, self.host.io_thread.run
+        disk = self.env.disk
+        paths = self.paths
+        run = self.host.io_thread.run
         match method, params:
             case "who", ():
-                return self.host.who()
+                return self.life_cycle.peer_watch.who()
             case fencing.BESIDE, (str() as node_id, bytes() as data):
                 return self.host.guard.on_beside(self.host.running_replica(), node_id, data)
             case "announce", (str() as node_id, bytes() as storage_id, str() as address):
@@ -210,7 +216,8 @@ class Node:
         replica = self.host.running_replica()
         archiving = replica.state.archiving
         through = archiving.through if archiving.on else None
-        history, segments = replica.manifest.history, replica.wal.segments()
+        history = replica.manifest.history
+        segments = replica.wal.segments()
         described: dict[str, Any] = await self.host.io_thread.run(
             partial(transfer.describe, self.env.disk, self.paths, history, snapshot_id, segments, through)
         )
@@ -221,7 +228,8 @@ class Node:
     def submit_writes(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
         """The fast path of writes. Each id is answered through the sink. A node that does not lead forwards
         them. A caller's second single write in a row does not wait for others that could share its sync."""
-        replica, last_writer = self.host.replica, self._lone_writer
+        replica = self.host.replica
+        last_writer = self._lone_writer
         self._lone_writer = sink if len(ids) == 1 else None
         if replica is None or replica.raft.role != "leader":
             self._forwarded.submit(sink, ids, commands)
@@ -230,7 +238,7 @@ class Node:
         else:
             replica.proposer.submit(sink, ids, commands)
 
-    def submit_gets(self, sink: Sink, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
+    def submit_gets(self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
         """The fast path of reads of single rows."""
         replica = self.replica
         if replica is None:

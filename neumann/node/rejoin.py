@@ -36,28 +36,131 @@ the same time, neither counts for the other, with one leader or with two.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from neumann.config import Config
 from neumann.env import Disk, Env, Net
-from neumann.env.files import read_file
-from neumann.errors import Corrupt, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.env.files import is_full, read_file
+from neumann.errors import (
+    Corrupt,
+    DiskFull,
+    NeumannError,
+    NotFound,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
 from neumann.format import node_files
 from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.node.formation import Formation
+from neumann.node.host import Host, failure_of
 from neumann.node.operations import POLL_S, check_leads
-from neumann.node.startup import DiskState, PeerReport, look, was_removed
+from neumann.node.starting import Starter
+from neumann.node.startup import Action, Decision, DiskState, PeerReport, look, was_removed
 from neumann.raft.quorum import majority
 from neumann.replica.replica import Replica
+from neumann.restore import swap
 from neumann.restore.adopt import read_identity
 from neumann.restore.execute import query_peers
 
+log = logging.getLogger(__name__)
+
+_REJOIN_AGAIN = "free disk space; the node then joins as new, or runs as before: if it does, rejoin again"
 _KEEP_REMEDY = "neumann-admin status on a peer; if the cluster is lost, run neumann-admin restore"
 _CONSENT_TIMEOUT_S = 5.0
 _MOVED_SILENT_NS = 1_000_000_000
 _EVERY_START = (1 << 63) - 1
+
+
+class Rejoin:
+    """The steps of a running node that gives its state up."""
+
+    def __init__(self, host: Host, starter: Starter) -> None:
+        self._host = host
+        self._starter = starter
+
+    async def run(self) -> str:
+        """Set this node's state aside, join as new, and return the id of the directory in `aside/`.
+
+        Raises RefusedByState if the cluster may need the state, and NotFound if there is none. The work
+        continues if the caller is cancelled, because the replica may already be closed."""
+        return await asyncio.shield(self._host.create_task(self._rejoin()))
+
+    async def _rejoin(self) -> str:
+        host = self._host
+        reports = await host.formation.probe_after_wait()
+        async with host.transition:
+            on_disk = host.state_of(host.replica) if host.replica is not None else host.on_disk
+            if not on_disk.vote and on_disk.data is None:
+                raise NotFound("this node has no state", remedy="it joins automatically")
+            refused = refusal(on_disk, host.config.node.id, reports, is_stopped=False)
+            if refused is not None:
+                raise refused
+            if host.is_installing:
+                raise Unavailable("a snapshot is being installed here", remedy="try again")
+            if self._starter.was_full:
+                raise DiskFull(host.decision.reason, remedy=host.decision.remedy)
+            await self._leave(consenting_leader(on_disk, host.config.node.id, reports))
+            return await self._set_aside()
+
+    async def _leave(self, peer: PeerReport | None) -> None:
+        """Close the replica, so that no quorum counts on it, and ask the leader that `peer` knows for its
+        final consent. If the leader refuses, the replica is opened again."""
+        host = self._host
+        host.decision = Decision(
+            Action.WAIT, "waiting for the leader to confirm that this node's state can be set aside"
+        )
+        replica = host.replica
+        try:
+            await host.close_replica(hand_over=True)
+            departure = await host.io_thread.run(
+                lambda: departure_of_disk(host.env.disk, host.paths, host.config.node.id)
+            )
+            await host.read_disk()
+        except (NeumannError, OSError) as error:
+            raise self._rejoin_failed(error) from error
+        if replica is not None:
+            departure = departure.at_least(replica.durability.vote.start_number, replica.raft.term)
+        if host.on_disk.moved:
+            departure = departure._replace(address=host.config.node.advertise)
+        if peer is not None:
+            try:
+                await request_consent(host.env.net, peer, departure)
+            except BaseException:
+                self._starter.start_probing()
+                raise
+
+    async def _set_aside(self) -> str:
+        """Set the state of the closed replica aside."""
+        host = self._host
+        try:
+            host.formation.renew()  # first, because the node may notice only later that its state has gone
+            now_ns = host.env.clock.wall_ns()
+            aside_id: str = await host.io_thread.run(
+                lambda: swap.set_aside(host.env.disk, host.paths, "rejoin", now_ns)
+            )
+            await host.read_disk()
+        except (NeumannError, OSError) as error:
+            raise self._rejoin_failed(error) from error
+        log.warning("set aside as %s/%s: this node joins as new", host.paths.aside, aside_id)
+        host.decision = Decision(Action.WAIT, "its state was set aside, and it joins as new")
+        self._starter.start_probing()
+        return aside_id
+
+    def _rejoin_failed(self, error: Exception) -> BaseException:
+        """The error for a rejoin that failed after the replica was closed. After DiskFull the node waits for
+        disk space; then it finishes the rejoin or runs as before. Any other error, such as StorageFailed,
+        ends the node."""
+        if not is_full(error):
+            failure = failure_of(error)
+            self._host.fail(failure)
+            return failure
+        self._starter.wait_for_space(error)
+        self._starter.start_probing()
+        return DiskFull(self._host.decision.reason, remedy=_REJOIN_AGAIN)
 
 
 def refusal(
@@ -76,10 +179,8 @@ def refusal(
     if needed_by and was_removed(on_disk, node_id, reports) is not None:
         return None
     if on_disk.sole_voter:
-        reason, text = (
-            "only_voter",
-            f"{node_id} is the only voter of its cluster: its state may be the only one",
-        )
+        reason = "only_voter"
+        text = f"{node_id} is the only voter of its cluster: its state may be the only one"
     elif needed_by:
         reason = "no_majority"
         text = (
@@ -138,7 +239,8 @@ def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
 
 async def request_consent_offline(env: Env, config: Config) -> None:
     """Ask whether the state of this stopped node may go. RefusedByState or Unavailable if it has to stay."""
-    own, paths = config.node, Paths(config.node.data_dir)
+    own = config.node
+    paths = Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
     try:
         on_disk = look(env.disk, paths, own.id, own.advertise)
@@ -199,7 +301,8 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> Mappin
     half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
     continue to lead."""
     check_leads(replica)
-    raft, node_id = replica.raft, departure.node_id
+    raft = replica.raft
+    node_id = departure.node_id
     named = raft.configuration.member(node_id)
     storage_id = departure.storage_id or (named.storage_id if named is not None else b"")
     wait_s = replica.config.raft.election_timeout_ms / 2000

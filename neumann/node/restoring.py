@@ -1,7 +1,7 @@
 """An empty cluster and its repository: looks for backups, and restores them for `restore_if_missing`.
 
 A helper process builds the state in scratch/, so the node keeps responding, and a stop ends the restore.
-Nothing counts until `swap_in`, which node/host.py calls after it has probed the peers again.
+Nothing counts until `swap_in`, which node/starting.py calls after it has probed the peers again.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 `decide` is the table. docs/internals/decisions.md explains it, `neumann --explain-start` prints its
 decision, and each row has a test case. `look` reads the disk, node/formation.py probes the peers, and
-node/host.py carries the decision out.
+node/starting.py carries the decision out.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def terms(*spans: tuple[str, str]) -> list[TermGap]:
 
 
 class Leader:
-    """The leader of one line, as node/host.py lets it act: one question a round to all that it reaches."""
+    """The leader of one line, as split_brain.py lets it act: one question a round to all that it reaches."""
 
     def __init__(self, number: int, made_ns: int, gaps: Sequence[TermGap]) -> None:
         first = HistoryRecord(Timeline(number, number), None, 0, 0, 0, 0, made_ns, "made")

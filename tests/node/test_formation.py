@@ -27,7 +27,7 @@ async def test_a_truncated_report_is_ignored(tmp_path: Path, monkeypatch: pytest
     probed = await start(first)
     try:
         formation = probed.node.host.formation
-        report = probed.node.host.who()
+        report = probed.node.life_cycle.peer_watch.who()
         monkeypatch.setattr(formation, "who", lambda *_: report | {"data": ["1-51d0c3a29f5b7e11"]})
         probing = await start(second)
         try:

@@ -11,7 +11,7 @@ import pytest
 from neumann.config import Config, RaftConfig
 from neumann.env import net
 from neumann.errors import Unavailable
-from neumann.node import fencing, host
+from neumann.node import fencing, peer_watch
 from neumann.restore.init_cluster import InitRequest, init_cluster
 from neumann.runtime import real_env
 from tests.support.nodes import Running, configs_of, is_formed, keys_of, leads, put, start, until, write_rows
@@ -50,7 +50,7 @@ async def rejoined(running: list[Running], losers: list[Running]) -> None:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "_WATCH_S", 0.2)
+    monkeypatch.setattr(peer_watch, "_WATCH_S", 0.2)
     monkeypatch.setattr(fencing, "CLOCKS_APART_NS", 0)
 
 

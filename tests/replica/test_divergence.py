@@ -208,7 +208,9 @@ async def test_an_install_does_not_replace_a_diverged_replica(tmp_path: Path) ->
                 return fetched
 
             with patch.object(install, "fetch", ends):
-                await follower.host._install(replica, leading.config.node.id, offer)
-        await follower.host._close_and_wait(replica, Decision(Action.WAIT, "peers serve another timeline"))
+                await follower.life_cycle.installer._install(replica, leading.config.node.id, offer)
+        await follower.life_cycle.starter.close_and_wait(
+            replica, Decision(Action.WAIT, "peers serve another timeline")
+        )
         assert follower.replica is replica and isinstance(await follower.failed, Corrupt)
         assert replica.manifest.point.index == 0 and "snapshot 7 differs" in follower.serving()[1]

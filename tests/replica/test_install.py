@@ -14,7 +14,7 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.format.message import SnapshotOffer
-from neumann.node import host
+from neumann.node import installing
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.snapshot import transfer
@@ -34,7 +34,7 @@ async def test_a_snapshot_older_than_the_log_is_not_installed(tmp_path: Path) ->
         point = replica.manifest.point
         assert point.index == made["index"]
         node.host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *point, 1))
-        await until(lambda: not node.host._is_installing, "the install has ended")
+        await until(lambda: not node.host.is_installing, "the install has ended")
         await until(lambda: node.replica is not None and node.replica.leads, "it leads again")
         assert len(await keys_of(node)) == 100
 
@@ -132,7 +132,7 @@ async def test_a_member_without_space_for_a_snapshot_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: a full disk while a snapshot was fetched ended the running follower (R9)."""
-    monkeypatch.setattr(host, "_INSTALL_AGAIN_S", 0.2)
+    monkeypatch.setattr(installing, "_INSTALL_AGAIN_S", 0.2)
     env = real_env()
     env.disk = disk = _NoScratch()
     async with one_node(config_of(tmp_path), env) as node:
@@ -170,7 +170,7 @@ async def test_a_member_continues_when_the_leader_can_not_read_its_own_snapshot(
         monkeypatch.setattr(transfer, "describe", _bad_sector)
         offer = SnapshotOffer(replica.raft.term, *replica.manifest.point, 1)
         node.host.needs_snapshot("n1", offer)
-        await until(lambda: not node.host._is_installing, "the install has ended")
+        await until(lambda: not node.host.is_installing, "the install has ended")
         assert len(await keys_of(node)) == 10 and not node.failed.done()
 
 
@@ -204,17 +204,18 @@ async def test_only_one_loop_opens_the_replica_after_an_install(
         await node.snapshot()
         host, replica = node.host, node.replica
         assert replica is not None
-        run = host._open
+        starter = node.life_cycle.starter
+        run = starter.open_replica
 
         async def not_yet() -> bool:
-            monkeypatch.setattr(host, "_open", run)
+            monkeypatch.setattr(starter, "open_replica", run)
             return True
 
-        monkeypatch.setattr(host, "_open", not_yet)
+        monkeypatch.setattr(starter, "open_replica", not_yet)
         monkeypatch.setattr(replica, "holds", lambda _: False)
         host.needs_snapshot("n1", SnapshotOffer(replica.raft.term, *replica.manifest.point, 1))
-        await until(lambda: not host._is_installing, "the install has ended")
-        host._start_probing()
+        await until(lambda: not host.is_installing, "the install has ended")
+        starter.start_probing()
         asking = [task for task in asyncio.all_tasks() if "_probe_until_running" in repr(task.get_coro())]
         assert len(asking) == 1
         await until(lambda: leads(node), "it leads again")
