@@ -39,7 +39,8 @@ from neumann.server.running import Running, running
 log = logging.getLogger(__name__)
 
 _HEARTBEAT_S = 1.0
-_FORMING_POLL_S, _READY_POLL_S = 0.02, 0.5
+_WAITING_REPORT_S = 0.1
+_READY_REPORT_S = 0.5
 
 
 def main(control_fd: int, lock_fd: int) -> None:
@@ -176,13 +177,10 @@ def _serving_page(node: Node, sockets: Sockets) -> contextlib.AbstractContextMan
 
 def _upload_now(node: Node) -> None:
     """The last application ended without `close`, and its container may end before this process stops."""
-    if (replica := node.replica) is None or replica.has_ended or not replica.leads:
+    if (replica := node.replica) is None or not replica.leads:
         return
-    if node.config.wal.archive_command and replica.state.pause is None:
-        replica.duties.propose_marker(seal=True)
-        replica.pump()
-    elif replica.protector is not None:
-        replica.protector.hurry(replica.raft.last.index)
+    if replica.state.pause is None or not node.config.wal.archive_command:  # no seal during a pause
+        replica.request_upload(replica.raft.last.index)
 
 
 async def _report_readiness(node: Node, applications: Applications) -> None:
@@ -192,7 +190,10 @@ async def _report_readiness(node: Node, applications: Applications) -> None:
         else:
             applications.announce(WAITING, error_to_wire(problem))
         await _promote_last_learner(node)
-        await asyncio.sleep(_READY_POLL_S if problem is None else _FORMING_POLL_S)
+        if problem is None:
+            await asyncio.sleep(_READY_REPORT_S)  # a permanent waiter would be checked during all writes
+        else:
+            await node.host.waiters.until(lambda: _problem(node) is None, _WAITING_REPORT_S)
 
 
 def _problem(node: Node) -> NeumannError | None:
@@ -203,15 +204,11 @@ def _problem(node: Node) -> NeumannError | None:
 
 
 async def _promote_last_learner(node: Node) -> None:
-    """The leader promotes learners in pairs, which would leave an even number of peers one voter short."""
-    replica, count = node.replica, len(node.config.node.others) + 1
-    if replica is None or not replica.leads or count % 2 or not node.config.raft.auto_promote:
-        return
-    configuration = replica.raft.configuration
-    if len(configuration.voters) == count - 1:
-        for learner in filter(replica.membership.has_caught_up, configuration.learners[:1]):
-            with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
-                await node.member_promote(learner)
+    """In an embedded cluster every peer votes, even if their number is even."""
+    replica = node.replica
+    if replica is not None and replica.leads and (learner := replica.membership.unpaired_learner()):
+        with contextlib.suppress(NeumannError):  # the store stays not ready, and this is tried again
+            await node.member_promote(learner)
 
 
 def _as_ours(error: Exception) -> NeumannError:

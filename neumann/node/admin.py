@@ -292,8 +292,9 @@ async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
     taken = await admin.on_leader("snapshot", {"timeout_s": timeout_s})
     try:
         async with asyncio.timeout_at(deadline_s):
-            while (replica := host.replica) is None or replica.snapshots.newest[0] < taken["index"]:
-                await asyncio.sleep(operations.POLL_S)
+            await host.waiters.until(
+                lambda: host.replica and host.replica.snapshots.newest.last_index >= taken["index"]
+            )
     except TimeoutError:
         raise OutcomeUnknown(
             f"snapshot {taken['id']} is on {', '.join(taken['durable_on'])} and not here after "
@@ -302,7 +303,8 @@ async def _take_snapshot(admin: Admin, timeout_s: float) -> Result:
             detail={"id": taken["id"]},
         ) from None
     own = host.config.node.id
-    if replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
+    assert host.replica is not None
+    if host.replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
         taken["durable_on"] = sorted([*taken["durable_on"], own])
     return taken
 

@@ -19,7 +19,8 @@ from neumann.replica.ranges import RangedCommand
 from neumann.replica.replica import Replica
 from neumann.replica.responses import FutureSink, Sink
 
-FORWARDED_WRITE, FORWARDED_WRITE_IF = "leader.write", "leader.write_if"
+FORWARDED_WRITE = "leader.write"
+FORWARDED_WRITE_IF = "leader.write_if"
 REQUEST_TIMEOUT_S = 10.0
 LEADER_WAIT_S = 5.0
 LEADER_CHECK_S = 0.02
@@ -31,13 +32,12 @@ _REMEDY = "read the row to see whether it was written"
 class LeaderCalls:
     """Runs operations on the leader, and waits a little for one to be elected.
 
-    It repeats an operation that was certainly not done, and never one that may have been done. One timer
-    looks for the leader, however many operations wait.
+    It repeats an operation that was certainly not done, and never one that may have been done. All waiting
+    operations share one check for the leader.
     """
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._waiting: list[tuple[float, asyncio.Future[None]]] = []
 
     async def run(
         self,
@@ -51,7 +51,8 @@ class LeaderCalls:
         and the wait for a leader together."""
         loop = asyncio.get_running_loop()
         now_s = loop.time()
-        deadline_s, ends_s = now_s + leader_wait_s, now_s + timeout_s
+        deadline_s = now_s + leader_wait_s
+        ends_s = now_s + timeout_s
         refused: NeumannError | None = None
         while True:
             replica = self._host.running_replica()
@@ -76,34 +77,14 @@ class LeaderCalls:
                 if refused is not None:
                     raise refused
                 raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
-            await self._next_check(deadline_s)
+            if self._is_worth_a_try():  # the known leader has just refused
+                await asyncio.sleep(LEADER_CHECK_S)
+            else:
+                await self._host.waiters.until(self._is_worth_a_try, deadline_s - loop.time())
             now_s = loop.time()
 
-    def _next_check(self, deadline_s: float) -> asyncio.Future[None]:
-        """Done when another attempt may succeed, or at the deadline."""
-        loop = asyncio.get_running_loop()
-        if not self._waiting:
-            loop.call_later(LEADER_CHECK_S, self._check)
-        waiter: asyncio.Future[None] = loop.create_future()
-        self._waiting.append((deadline_s, waiter))
-        return waiter
-
-    def _check(self) -> None:
-        loop = asyncio.get_running_loop()
-        now_s, is_worth_it = loop.time(), self._is_worth_a_try()
-        waiting, self._waiting = self._waiting, []
-        for deadline_s, waiter in waiting:
-            if waiter.done():
-                continue
-            if is_worth_it or now_s >= deadline_s:
-                waiter.set_result(None)
-            else:
-                self._waiting.append((deadline_s, waiter))
-        if self._waiting:
-            loop.call_later(LEADER_CHECK_S, self._check)
-
     def _is_worth_a_try(self) -> bool:
-        """A leader is known, or this node has stopped running and the operation has to fail."""
+        """Whether a leader is known, or this node has stopped running and the operation has to fail."""
         replica = self._host.replica
         if replica is None or replica.failure is not None or replica.leads:
             return True
@@ -176,9 +157,11 @@ class ForwardedWrites:
     async def _commit(self, raw: bytes, timeout_s: float) -> tuple[int, int]:
         here = partial(_commit_here, raw, asyncio.get_running_loop().time() + timeout_s)
         wait_s = min(LEADER_WAIT_S, timeout_s)
-        method, params = FORWARDED_WRITE, list[object]((raw,))
+        method = FORWARDED_WRITE
+        params = list[object]((raw,))
         if type(raw) is RangedCommand:
-            method, params = FORWARDED_WRITE_IF, [bytes(raw), raw.ranges.since, raw.ranges.spans]
+            method = FORWARDED_WRITE_IF
+            params = [bytes(raw), raw.ranges.since, raw.ranges.spans]
         try:
             response = await self._leader_calls.run(here, method, params, timeout_s, wait_s)
         except TimeoutError:

@@ -38,6 +38,7 @@ from neumann.replica.archiving import Protector
 from neumann.replica.metrics import Metrics, usage_of
 from neumann.replica.replica import Replica
 from neumann.replica.responses import End, end_all
+from neumann.replica.waiters import Waiters
 from neumann.restore import swap
 
 log = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class Host:
         self.directory = DataDirectory(env.disk, self.paths)
         self.env = env = replace(env, disk=self.directory.disk)
         self.metrics = Metrics()
+        self.waiters = Waiters()
         self.replica: Replica | None = None
         self.protector: Protector | None = None
         self._page: ChangePage | None = None

@@ -5,7 +5,6 @@ Only committed frames leave the node (R6).
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from typing import Any
 
@@ -15,7 +14,6 @@ from neumann.errors import BadInput, NotFound, Unavailable, WrongHistory
 from neumann.format import history as history_format
 from neumann.format.ids import LogPoint
 from neumann.format.times import time_text
-from neumann.node.operations import POLL_S
 from neumann.replica.replica import Replica
 from neumann.wal import SegmentInfo
 from neumann.wal.segment_file import End, RestorePoint, scan_segment
@@ -53,12 +51,11 @@ async def read_log(
         )
     if not 0 < bytes_max <= _BYTES_MAX or not 0 <= wait_s <= _WAIT_S_MAX:
         raise BadInput(f"{bytes_max} bytes within {wait_s} s: more than {_BYTES_MAX}, or {_WAIT_S_MAX:g} s")
-    deadline = asyncio.get_running_loop().time() + wait_s
-    while _reached(replica) <= after and asyncio.get_running_loop().time() < deadline:
-        await asyncio.sleep(POLL_S)
+    await replica.waiters.until(lambda: _reached(replica) > after or replica.failure is not None, wait_s)
     if replica.failure is not None:
         raise Unavailable(f"this node does not serve: {replica.failure}", remedy="another member has the log")
-    reached, data = _reached(replica), b""
+    reached = _reached(replica)
+    data = b""
     if reached > after:
         last = _run_end(replica, LogPoint(after, 0, chain), reached, bytes_max)
         data = await io_thread.run(lambda: replica.wal.read(after, last))
@@ -101,7 +98,8 @@ class RestorePoints:
     async def find(self, replica: Replica) -> dict[str, Any]:
         """The committed restore points, oldest first, and where the log begins. Unavailable if the node
         stops."""
-        segments, through = replica.wal.segments(), _reached(replica)
+        segments = replica.wal.segments()
+        through = _reached(replica)
         listed: list[RestorePoint] = []
         for segment in segments:
             if segment.first_index > through:  # its file may not even have a header yet

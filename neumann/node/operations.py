@@ -35,8 +35,9 @@ from neumann.node import status
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
+from neumann.replica.waiters import Condition
 
-POLL_S = 0.01
+_DESCRIBE_AGAIN_S = 0.05
 _DESCRIBE_TIMEOUT_S = 2.0
 _PROTECTED_WAIT_S = 0.5
 _SECOND_NS = 1_000_000_000
@@ -52,20 +53,17 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
     index = replica.duties.propose_marker(snapshot=True, asked=True)
     snapshot_id = f"{index}-{term}"
     replica.pump()
-    needed = majority(len(replica.raft.configuration.voters))
-    held: dict[str, bool] = {}
     try:
         async with asyncio.timeout(timeout_s):
-            while True:
-                check_term(replica, term, f"snapshot {snapshot_id}")
-                made = replica.snapshots.find(index)
-                if replica.snapshots.newest[0] >= index and made is not None:
-                    await find_holders(replica, index, snapshot_id, made.digest, held)
-                    holders = [node_id for node_id, holds in held.items() if holds]
-                    voters = [h for h in holders if h in replica.raft.configuration.voters]
-                    if len(voters) + 1 >= needed:
-                        break
-                await asyncio.sleep(POLL_S)
+            await _wait_in_term(
+                replica,
+                term,
+                f"snapshot {snapshot_id}",
+                lambda: replica.snapshots.newest.last_index >= index and replica.snapshots.find(index),
+            )
+            made = replica.snapshots.find(index)
+            assert made is not None
+            holders = await _wait_for_holders(replica, index, term, made.digest)
     except TimeoutError:
         raise OutcomeUnknown(
             f"snapshot {snapshot_id} is not on a majority after {timeout_s:g} s; it continues",
@@ -81,6 +79,25 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
         "digest": made.digest.hex(),
         "durable_on": sorted([replica.identity.node_id, *holders]),
     }
+
+
+async def _wait_for_holders(replica: Replica, index: int, term: int, digest: bytes) -> list[str]:
+    """Wait until a majority has this snapshot of the leader, and return the other members that have it."""
+    snapshot_id = f"{index}-{term}"
+    held: dict[str, bool] = {}
+
+    def has_new_holder() -> bool:
+        exact, _ = replica.peers.snapshot_holders(index, digest)
+        return not all(map(held.get, exact))
+
+    while True:
+        check_term(replica, term, f"snapshot {snapshot_id}")
+        await find_holders(replica, index, snapshot_id, digest, held)
+        holders = [node_id for node_id, holds in held.items() if holds]
+        voters = replica.raft.configuration.voters
+        if 1 + sum(holder in voters for holder in holders) >= majority(len(voters)):
+            return holders
+        await replica.wait_until(has_new_holder, _DESCRIBE_AGAIN_S)
 
 
 async def find_holders(
@@ -155,27 +172,45 @@ async def restore_point(replica: Replica, name: str) -> dict[str, Any]:
 async def _wait_applied(replica: Replica, index: int, term: int) -> None:
     """Wait until this node has applied the entry that it created at `index` in `term`."""
     replica.pump()
-    while replica.applier.applied_index < index:
-        check_term(replica, term, f"entry {index}")
-        await asyncio.sleep(POLL_S)
+    await _wait_in_term(replica, term, f"entry {index}", lambda: replica.applier.applied_index >= index)
     check_term(replica, term, f"entry {index}")
+
+
+async def _wait_in_term(
+    replica: Replica, term: int, what: str, condition: Condition, timeout_s: float | None = None
+) -> bool:
+    """Wait for the condition, and return False if the time ends first. Raises OutcomeUnknown about `what` if
+    this node stops leading in `term` first."""
+
+    def holds() -> bool:
+        if condition():
+            return True
+        check_term(replica, term, what)
+        return False
+
+    return await replica.wait_until(holds, timeout_s)
 
 
 async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: float) -> list[str]:
     """Wait for all members, and return those that have not reported in time that they have applied `index`
     and finished their background work."""
     others = [m.node_id for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
-    deadline_ns = replica.env.clock.monotonic_ns() + int(min(timeout_s, 10.0) * _SECOND_NS)
-    while True:
-        states = {n: replica.peers.states.get(n) for n in others}
-        late = [n for n, s in states.items() if s is None or s.status.applied_index < index or s.status.busy]
-        now = replica.env.clock.monotonic_ns()
-        silent_ns = 3 * replica.config.raft.election_timeout_ms * 1_000_000
-        hopeful = [n for n in late if (s := states[n]) is not None and now - s.heard_ns < silent_ns]
-        is_busy = replica.snapshots.is_busy
-        if not (hopeful or is_busy) or now >= deadline_ns:
-            return [replica.identity.node_id, *late] if is_busy else late
-        await asyncio.sleep(POLL_S)
+    silent_ns = 3 * replica.config.raft.election_timeout_ms * 1_000_000
+
+    def is_late(node_id: str) -> bool:
+        state = replica.peers.states.get(node_id)
+        return state is None or state.status.applied_index < index or state.status.busy
+
+    def is_heard(node_id: str) -> bool:
+        state = replica.peers.states.get(node_id)
+        return state is not None and replica.env.clock.monotonic_ns() - state.heard_ns < silent_ns
+
+    def is_settled() -> bool:
+        return not replica.snapshots.is_busy and not any(is_late(one) and is_heard(one) for one in others)
+
+    await replica.wait_until(is_settled, min(timeout_s, 10.0))
+    late = list(filter(is_late, others))
+    return [replica.identity.node_id, *late] if replica.snapshots.is_busy else late
 
 
 def check_leads(replica: Replica) -> None:
@@ -235,13 +270,12 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict
     """Create a restore point. If the cluster archives, wait up to `wait_s` for the archive. `archived` says
     whether it has the restore point."""
     point = await restore_point(replica, name)
-    index, term, state = int(point["index"]), replica.raft.term, replica.state
-    loop = asyncio.get_running_loop()
-    is_archived = replica.config.archives and not replica.archiving.archiver.is_held
-    deadline = loop.time() + (wait_s if is_archived else 0.0)
-    while state.archiving.through < index and loop.time() < deadline:
-        check_term(replica, term, f"the archiving of restore point {name}")
-        await asyncio.sleep(POLL_S)
+    index = int(point["index"])
+    term = replica.raft.term
+    state = replica.state
+    if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
+        what = f"the archiving of restore point {name}"
+        await _wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
     is_there = state.archiving.through >= index > replica.archiving.archiver.given_up_through
     return {**point, "archived": state.archiving.on and is_there}
 
@@ -258,28 +292,22 @@ async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
         )
     if replica.archiving.archiver.is_held:
         raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
-    is_first, index = not index, index or await replica.reader.read_index()
+    is_first = not index
+    index = index or await replica.reader.read_index()
     check_leads(replica)
     # Every step requests the upload, because the previous one may have reached another leader.
-    if replica.config.wal.archive_command:
-        if replica.wal.synced.segment_first <= index:
-            replica.duties.propose_marker(seal=True)
-            replica.pump()
-    elif replica.protector is not None:
-        replica.protector.hurry(index)
-        if is_first:
-            await replica.protector.refresh(index)
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + _PROTECTED_WAIT_S
-    while (problem := _unprotected(replica, index)) and loop.time() < deadline_s:
-        await asyncio.sleep(POLL_S)
-        check_leads(replica)
-    return {"index": index, "problem": problem}
+    replica.request_upload(index)
+    if is_first and replica.protector is not None and not replica.config.wal.archive_command:
+        await replica.protector.refresh(index)
+    await replica.wait_until(lambda: not replica.leads or not _unprotected(replica, index), _PROTECTED_WAIT_S)
+    check_leads(replica)
+    return {"index": index, "problem": _unprotected(replica, index)}
 
 
 def _unprotected(replica: Replica, index: int) -> str:
     """Why a restore would not reach this index, or ""."""
-    pending, archiver = f"the upload of index {index} has not finished", replica.archiving.archiver
+    pending = f"the upload of index {index} has not finished"
+    archiver = replica.archiving.archiver
     if replica.config.wal.archive_command:
         if archiver.given_up_through >= index:
             raise ArchiveGap(f"entry {index} is not in the archive: the leader has skipped it")
@@ -307,18 +335,16 @@ async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
 
 async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: float) -> None:
     """Wait until the log says that everything up to `index` is archived. ArchiveGap if it is given up."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            while replica.state.archiving.through < index:
-                check_term(replica, term, f"the archiving of entry {index}")
-                await asyncio.sleep(POLL_S)
-    except TimeoutError:
+    what = f"the archiving of entry {index}"
+    if not await _wait_in_term(
+        replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
+    ):
         through = replica.state.archiving.through
         why = replica.archiving.archiver.status.last_error or "archive_command has not ended yet"
         raise OutcomeUnknown(
             f"archived through {through} of {index} after {timeout_s:g} s; {why}",
             remedy="it continues; neumann-admin status shows the progress",
-        ) from None
+        )
     if replica.archiving.archiver.given_up_through >= index:
         raise ArchiveGap(
             f"entry {index} is not in the archive: the leader has skipped it",
@@ -341,13 +367,8 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
         raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
     replica.archiving.archiver.retry()
     term = replica.raft.term
-    try:
-        async with asyncio.timeout(timeout_s):
-            while not replica.state.archiving.on:
-                check_term(replica, term, "archiving")
-                await asyncio.sleep(POLL_S)
-    except TimeoutError:
-        raise Unavailable("archiving has not started yet", remedy="try again") from None
+    if not await _wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
+        raise Unavailable("archiving has not started yet", remedy="try again")
 
 
 # --- the members --------------------------------------------------------------------------------------
@@ -440,24 +461,26 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
 async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[str, Any]:
     """Make the voter `to` the leader, and wait until it leads."""
     check_leads(replica)
-    raft, own = replica.raft, replica.identity.node_id
+    raft = replica.raft
+    own = replica.identity.node_id
     if _known_member(replica, to).role != VOTER:
         raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
     if to != own:
         if to not in status.heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
         replica.transfer_to(to)
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        while raft.leader != to:
+
+        def is_decided() -> bool:
             gave_up = raft.role == "leader" and not raft.transferring
-            if gave_up or raft.leader not in ("", own):
-                raise Unavailable(f"{to} did not take over; {raft.leader} is the leader", remedy="try again")
-            if asyncio.get_running_loop().time() >= deadline:
-                raise OutcomeUnknown(
-                    f"there is no known leader after {timeout_s:g} s; {to} may take over yet",
-                    remedy="neumann-admin status",
-                )
-            await asyncio.sleep(POLL_S)
+            return gave_up or raft.leader not in ("", own)
+
+        if not await replica.waiters.until(is_decided, timeout_s):
+            raise OutcomeUnknown(
+                f"there is no known leader after {timeout_s:g} s; {to} may take over yet",
+                remedy="neumann-admin status",
+            )
+        if raft.leader != to:
+            raise Unavailable(f"{to} did not take over; {raft.leader} is the leader", remedy="try again")
     return {"leader": to, "term": raft.term}
 
 
@@ -492,12 +515,11 @@ async def _change_members(replica: Replica, configuration: Configuration) -> Non
     term = raft.term
     index = replica.proposer.propose_now(configuration)
     replica.pump()
-    while raft.commit_index < index:
-        if raft.term != term or raft.role != "leader":
-            raise OutcomeUnknown(
-                "the leader changed while the membership was changed", remedy="neumann-admin member-list"
-            )
-        await asyncio.sleep(POLL_S)
+    await replica.wait_until(lambda: raft.commit_index >= index or raft.term != term or raft.role != "leader")
+    if raft.commit_index < index:
+        raise OutcomeUnknown(
+            "the leader changed while the membership was changed", remedy="neumann-admin member-list"
+        )
     # While the term is the same, the committed entry at this index is the one proposed here.
     if raft.term != term and (raft.configuration_index != index or raft.configuration != configuration):
         raise OutcomeUnknown(

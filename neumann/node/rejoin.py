@@ -57,7 +57,7 @@ from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.node.formation import Formation
 from neumann.node.host import Host, failure_of
-from neumann.node.operations import POLL_S, check_leads
+from neumann.node.operations import check_leads
 from neumann.node.starting import Starter
 from neumann.node.startup import Action, Decision, DiskState, PeerReport, look, was_removed
 from neumann.raft.quorum import majority
@@ -306,12 +306,11 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> Mappin
     named = raft.configuration.member(node_id)
     storage_id = departure.storage_id or (named.storage_id if named is not None else b"")
     wait_s = replica.config.raft.election_timeout_ms / 2000
-    deadline_s = asyncio.get_running_loop().time() + wait_s
-    while text := _objection(replica, departure._replace(storage_id=storage_id)):
-        if asyncio.get_running_loop().time() >= deadline_s:
-            return {"text": text}
-        await asyncio.sleep(POLL_S)
-        check_leads(replica)
+    departure = departure._replace(storage_id=storage_id)
+    await replica.wait_until(lambda: not replica.leads or not _objection(replica, departure), wait_s)
+    check_leads(replica)
+    if text := _objection(replica, departure):
+        return {"text": text}
     if departure.address and named is not None:
         await replica.membership.move(named, departure.address)
     raft.retire(node_id, Incarnation(storage_id, departure.start_number))

@@ -25,7 +25,6 @@ from neumann.replica.replica import Replica
 log = logging.getLogger(__name__)
 
 _HEARD_NS = 1_000_000_000
-_POLL_S = 0.01
 _NOTIFY_TIMEOUT_S = 1.0
 
 
@@ -59,14 +58,17 @@ class TimelineGuard:
         """Forget what an earlier term has found: it may be long ago, or of the timeline before a rejoin."""
         if self._leadership != (replica, replica.raft.term):
             self._leadership = replica, replica.raft.term
-            self._is_ending, self._meeting, self._callers = False, None, {}
+            self._is_ending = False
+            self._meeting = None
+            self._callers = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
         """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
         reason."""
         if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
             return "", ""
-        other, own = self._beside[0], fencing.describe(replica.manifest.history)
+        other = self._beside[0]
+        own = fencing.describe(replica.manifest.history)
         lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
         if replica.raft.leader:
@@ -84,15 +86,14 @@ class TimelineGuard:
         self._is_probing = True
         try:
             self._enter_term(replica)
-            non_members, callers = self._non_members(replica), self._callers
+            non_members = self._non_members(replica)
+            callers = self._callers
             self._callers = {}
             reports = await self._formation.probe(non_members)
             reports |= {n: a for n, a in callers.items() if n in non_members and n not in reports}
             self.observe(replica, reports)
-            while self._beside and replica.raft.role == "leader" and not replica.is_settled:
-                if replica.has_ended:
-                    return reports
-                await asyncio.sleep(_POLL_S)  # it must first apply an entry of its own term
+            if self._beside:  # it must first apply an entry of its own term
+                await replica.wait_until(lambda: replica.is_settled or replica.raft.role != "leader")
             if replica.raft.role == "leader" and not replica.has_ended:
                 await self._evaluate(replica, reports)
             return reports
@@ -100,7 +101,8 @@ class TimelineGuard:
             self._is_probing = False
 
     async def _evaluate(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        own, state = replica.manifest.history, replica.state
+        own = replica.manifest.history
+        state = replica.state
         winner: PeerTimeline | None = None
         if state.ended is None:
             self._meeting = fencing.meet(own, reports, self._meeting)
@@ -140,7 +142,8 @@ class TimelineGuard:
     async def announce_stop(self, replica: Replica) -> None:
         """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
         that entry. When the whole cluster stops, the leader's own entry may come too late for a quorum."""
-        raft, limit_s = replica.raft, replica.config.raft.election_timeout_ms / 2000
+        raft = replica.raft
+        limit_s = replica.config.raft.election_timeout_ms / 2000
         address = replica.address_of(raft.leader)
         is_follower = raft.role != "leader" and raft.node_id in raft.voters and not replica.has_ended
         if not (is_follower and address and replica.state.feature_level >= FENCING_LEVEL):
@@ -149,8 +152,8 @@ class TimelineGuard:
         try:
             async with asyncio.timeout(limit_s):
                 index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
-                while raft.durable_index < (index or 0):  # release 0.3.0 returns None
-                    await asyncio.sleep(_POLL_S)
+                if index is not None:  # release 0.3.0 returns None
+                    await replica.wait_until(lambda: raft.durable_index >= index)
         except (NeumannError, TimeoutError) as error:
             log.info("stopping without a last entry from the leader: %r", error)
 
@@ -172,7 +175,8 @@ class TimelineGuard:
 
     async def _end(self, replica: Replica, successor: PeerTimeline, why: str) -> None:
         """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
-        self._is_ending, self.serves = True, False
+        self._is_ending = True
+        self.serves = False
         if lost := quorum_loss.only_here(
             replica.manifest.history, replica.raft.last.index, successor.history
         ):
@@ -185,6 +189,7 @@ class TimelineGuard:
 
     def _non_members(self, replica: Replica) -> dict[str, str]:
         """Configured peers that this leader has not heard as members of its timeline lately."""
-        now, states = replica.env.clock.monotonic_ns(), replica.peers.states
+        now = replica.env.clock.monotonic_ns()
+        states = replica.peers.states
         heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
         return {n: address for n, address in self._formation.peers.items() if n not in heard}

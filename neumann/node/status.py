@@ -78,7 +78,7 @@ def cluster_info(replica: Replica, rows: int) -> dict[str, Any]:
             }
             for m in replica.raft.configuration.members
         ],
-        "snapshot": snapshot_info(manifest, replica.snapshots.newest[1]),
+        "snapshot": snapshot_info(manifest, replica.snapshots.newest.digest),
         "commit_index": replica.raft.commit_index,
         "applied_index": replica.applier.applied_index,
         "last_index": replica.raft.last.index,
@@ -418,7 +418,7 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
             "hit": replica.store.rows.hits + replica.store.cache.hits,
             "miss": replica.store.cache.misses,
         },
-        "snapshot_last_index": replica.snapshots.newest[0],
+        "snapshot_last_index": replica.snapshots.newest.last_index,
         "snapshot_in_progress": int(replica.snapshots.in_progress),
         "writes_paused": int(state.pause is not None),
         "writes_paused_until_timestamp_seconds": replica.duties.pause_until_ns() / 1e9 if state.pause else 0,

@@ -20,9 +20,11 @@ class Calls:
 
     A thread cannot be interrupted, and a timeout short enough for the RPO would never let a slow link finish.
     So a call that takes too long is started again beside the first attempt, and the first result counts.
+    `on_done` is called after each attempt.
     """
 
-    def __init__(self, env: Env) -> None:
+    def __init__(self, env: Env, on_done: Callable[[], None] = lambda: None) -> None:
+        self._on_done = on_done
         self._env = env
         self._idle: list[IoThread] = []
         self._busy = 0
@@ -50,6 +52,7 @@ class Calls:
         self, io_thread: IoThread, result: asyncio.Future[Any], value: Any, error: BaseException | None
     ) -> None:
         self._busy -= 1
+        self._on_done()
         if self._is_closed:
             io_thread.close()
         else:

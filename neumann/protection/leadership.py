@@ -120,8 +120,10 @@ class Leadership:
     # --- the log -----------------------------------------------------------------------------------
 
     async def _stream_log(self) -> None:
-        while not (self.replica.state.archiving.on and self.replica.archiving.archiver.has_history):
-            await asyncio.sleep(POLL_S / 5)
+        replica = self.replica
+        await replica.waiters.until(
+            lambda: replica.state.archiving.on and replica.archiving.archiver.has_history
+        )
         await self.stream.run()
 
     async def upload(self, path: str, name: str) -> None:

@@ -32,7 +32,7 @@ class Protection:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._calls = Calls(node.env)
+        self._calls = Calls(node.env, node.host.waiters.notify)  # a call may change what is protected
         self._leadership: Leadership | None = None
         self._copy_watch = CopyWatch(node, self._calls, self._current)
         self._is_leading = False

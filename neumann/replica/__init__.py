@@ -15,6 +15,7 @@ snapshots.py   takes and publishes snapshots, and drops old log segments
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
 space.py       watches free disk space
 opening.py     opens a data directory and checks it
+waiters.py     wakes the tasks that wait for a state of the replica
 responses.py     delivers responses
 context.py     what the parts share; metrics.py what they count
 """

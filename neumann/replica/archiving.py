@@ -48,7 +48,6 @@ OVERTIME_S = 20.0
 _FINISH_S = 2.0
 """The part of SHUTDOWN_S that `flush` leaves to `finish`."""
 _SETTLE_S = 2.0
-_POLL_S = 0.01
 _log = logging.getLogger(__name__)
 
 
@@ -192,8 +191,8 @@ class LeaderArchiving:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(self._deadline_s - _FINISH_S):
                 async with asyncio.timeout(_SETTLE_S):  # a node that has just started is about to lead
-                    while not context.leads and context.raft.voters == (context.identity.node_id,):
-                        await asyncio.sleep(_POLL_S)
+                    alone = (context.identity.node_id,)
+                    await context.wait_until(lambda: context.leads or context.raft.voters != alone)
                 self.archiver.retry()
                 if not await self._wait(lambda: self.archiver.has_history):
                     return
@@ -218,11 +217,12 @@ class LeaderArchiving:
         """Wait for the archiver. False if it fails, or if this node does not lead."""
         failures = self.archiver.status.failures
         before = failures.total()
-        while self._context.leads and failures.total() == before:
-            if holds():
-                return True
-            await asyncio.sleep(_POLL_S)
-        return False
+
+        def has_failed() -> bool:
+            return not self._context.leads or failures.total() != before
+
+        await self._context.wait_until(lambda: has_failed() or holds())
+        return not has_failed()
 
     def is_last_resort(self) -> bool:
         """Whether this stopping node may have committed entries that no other node will archive."""

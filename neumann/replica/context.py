@@ -2,7 +2,7 @@
 
 A part queries state and reports events here. `Replica` (replica/replica.py) implements both. So a part
 needs no callbacks, and never refers to a part that is created after it. Call everything here on the event
-loop; nothing here waits.
+loop; only `wait_until` waits.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from neumann.machine.state import MachineState
 from neumann.raft import Raft
 from neumann.remedy import admin_command
 from neumann.replica.metrics import Metrics
+from neumann.replica.waiters import Condition, Waiters
 from neumann.store.store import LsmTree
 from neumann.wal import Log, Synced
 
@@ -54,6 +55,7 @@ class Context(ABC):
     wal: Log
     store: LsmTree
     state: MachineState
+    waiters: Waiters
     has_ended = False
     page: ChangePage | None = None
     """In a node process: what validates the rows that applications have cached."""
@@ -127,6 +129,12 @@ class Context(ABC):
     def leader_elsewhere(self) -> str:
         """Address of the leader that this node follows. "" if there is none, or if this node leads."""
         return self.address_of(self.raft.leader) if self.raft.role != "leader" else ""
+
+    async def wait_until(self, condition: Condition, timeout_s: float | None = None) -> bool:
+        """Wait until `condition()` is true, this replica has ended, or the time is over. Return whether the
+        condition is true. An error that it raises ends the wait."""
+        await self.waiters.until(lambda: self.has_ended or condition(), timeout_s)
+        return bool(condition())
 
     # --- events ----------------------------------------------------------------------------------
 

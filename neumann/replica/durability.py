@@ -97,6 +97,7 @@ class Durability:
                     self._write_batch(batch, vote, after, truncations)
                 else:
                     self._writing = False
+                    self._context.waiters.notify()
 
             self._sync_mark.lower(lowered, then)
         else:
@@ -125,8 +126,7 @@ class Durability:
     async def stop(self) -> None:
         """Start no batch any more, and wait for the one being written."""
         self._stopped = True
-        while self._writing:
-            await asyncio.sleep(0.001)
+        await self._context.waiters.until(lambda: not self._writing)
 
     def _write_batch(
         self,
@@ -157,6 +157,8 @@ class Durability:
                 asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, again)
                 return
             self._writing = False
+            if self._stopped:
+                self._context.waiters.notify()
             if error is not None:
                 self._context.fail(error)
             elif not self._stopped:

@@ -407,6 +407,16 @@ class Membership:
         if promoted and (member := configuration.member(promoted)):
             self._proposer.propose_now(configuration.with_member(member._replace(role=VOTER)))
 
+    def unpaired_learner(self) -> str | None:
+        """Return the learner that has caught up and is the last of an even number of peers, if there is one.
+        Promotion in pairs leaves it without a vote."""
+        config = self._context.config
+        configuration = self._raft.configuration
+        count = len(config.node.others) + 1
+        if count % 2 or len(configuration.voters) != count - 1 or not config.raft.auto_promote:
+            return None
+        return next(filter(self.has_caught_up, configuration.learners[:1]), None)
+
     def has_caught_up(self, node_id: str) -> bool:
         """Whether this member has what was committed a second ago, and was heard within the last second."""
         state = self._peers.states.get(node_id)

@@ -55,6 +55,7 @@ from neumann.replica.responses import Sink, end_all
 from neumann.replica.scrub import CorruptFiles, Scrub
 from neumann.replica.snapshots import LogRetention, Snapshots
 from neumann.replica.space import SpaceWatch
+from neumann.replica.waiters import Waiters
 from neumann.replica.watch_history import WatchHistory
 from neumann.store import pair
 from neumann.wal import Synced
@@ -64,10 +65,9 @@ log = logging.getLogger(__name__)
 _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
 """A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
 one while nothing happens."""
-_HAND_OVER_POLL_S = 0.01
 _STALLED_TIMEOUTS = 10
 _HOLD_S = 0.005
-"""So long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
+"""How long a follower may wait for frames that a majority got at once. If one of that majority is slow, a
 write takes as much longer."""
 _STALL_NS = 1_000_000_000
 """No restore of a cluster takes less time."""
@@ -86,6 +86,7 @@ class Replica(Context):
         owner: ReplicaOwner,
     ) -> None:
         self.fail_on_error = FailOnError(self)
+        self.waiters = owner.waiters
         self.env = env
         self.config = config
         self.paths = paths
@@ -168,6 +169,8 @@ class Replica(Context):
             raise
         finally:
             self._is_pumping = False
+        if self.waiters.is_armed:
+            self.waiters.notify()
         if self._held_timer is None and self.raft.holds_frames:
             self._held_timer = asyncio.get_running_loop().call_later(_HOLD_S, self._send_held)
 
@@ -242,7 +245,8 @@ class Replica(Context):
         await self.snapshots.checkpointer.start()
         if self.has_ended:  # a message may have ended it meanwhile
             return
-        self._due_s, self._ticked_ns = asyncio.get_running_loop().time(), self.env.clock.elapsed_ns()
+        self._due_s = asyncio.get_running_loop().time()
+        self._ticked_ns = self.env.clock.elapsed_ns()
         self._tick()
         self.space.start()
         self.scrub.start()
@@ -259,10 +263,16 @@ class Replica(Context):
         if not next_leader:
             return
         self.transfer_to(next_leader)
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self.config.raft.election_timeout_ms / 1000
-        while raft.role == "leader" and not self.has_ended and loop.time() < deadline_s:
-            await asyncio.sleep(_HAND_OVER_POLL_S)
+        await self.wait_until(lambda: raft.role != "leader", self.config.raft.election_timeout_ms / 1000)
+
+    def request_upload(self, index: int) -> None:
+        """On a leader, have the log through this index archived now instead of at the next interval."""
+        if self.config.wal.archive_command:
+            if self.wal.synced.segment_first <= index:
+                self.duties.propose_marker(seal=True)
+                self.pump()
+        elif self.protector is not None:
+            self.protector.hurry(index)
 
     def transfer_to(self, node_id: str) -> None:
         """Start to transfer the leadership to this voter."""
@@ -344,6 +354,7 @@ class Replica(Context):
         self.scrub.halt()
         self.proposer.stop(error)
         self.reader.stop(error)
+        self.waiters.notify()
 
     def _tick(self) -> None:
         if self.has_ended:
@@ -353,7 +364,8 @@ class Replica(Context):
         self.metrics.loop_stall_seconds.observe(max(0.0, now_s - self._due_s))
         if self._has_missed_ticks:
             self._stalled_index = self.raft.last.index
-        has_stalled, self._ticked_ns = self.has_stalled, self.env.clock.elapsed_ns()
+        has_stalled = self.has_stalled
+        self._ticked_ns = self.env.clock.elapsed_ns()
         self._due_s = now_s + self._tick_s
         try:
             with self.fail_on_error:
@@ -442,6 +454,8 @@ class Replica(Context):
     def applied(self, index: int) -> None:
         self.raft.applied(index)
         self.reader.applied(index)
+        if self.waiters.is_armed:
+            self.waiters.notify()
         if self.raft.role == "leader" and self.duties.is_due() and self.leads:
             self.duties.check()
 
@@ -459,6 +473,7 @@ class Replica(Context):
 
     def changed(self) -> None:
         self.update_page()
+        self.waiters.notify()
         self._owner.replica_changed()
 
     def update_page(self) -> None:
@@ -639,6 +654,8 @@ class ReplicaOwner(Protocol):
     """What runs a replica: the host of the data directory (node/host.py)."""
 
     protector: Protector | None
+    waiters: Waiters
+    """They belong to the owner, because a task may wait for the replica that replaces this one."""
 
     @property
     def guard(self) -> Guard:
@@ -646,7 +663,7 @@ class ReplicaOwner(Protocol):
         ...
 
     def not_serving(self) -> NeumannError:
-        """Why it has not."""
+        """Return the reason why this node is not serving."""
         ...
 
     def replica_changed(self) -> None:

@@ -36,6 +36,13 @@ _TURN_S = 0.1
 leave a majority free for writes."""
 
 
+class SnapshotDigest(NamedTuple):
+    """What members report about a snapshot, and compare (R5)."""
+
+    last_index: int
+    digest: bytes
+
+
 class Snapshots:
     """Makes, publishes and prunes one replica's snapshots, the same on every node (R5).
 
@@ -47,7 +54,7 @@ class Snapshots:
     A marker may carry the digest that a majority reported for an earlier snapshot. If this node's digest
     differs, the replica has diverged and ends. A replica that has ended makes, publishes and prunes nothing.
 
-    `newest` is (index, digest) of the newest snapshot that is finished, including its publication, and
+    `newest` identifies the newest snapshot that is finished, including its publication, and
     `finished_manifest` is its manifest. `manifest` is the newest durable manifest. `requested_index` is that
     of the newest snapshot that a client, such as a backup, got from this replica as the leader.
     """
@@ -60,7 +67,7 @@ class Snapshots:
         digest: bytes,
         published: Manifest | None,
     ) -> None:
-        self.newest: tuple[int, bytes] = (manifest.point.index, digest)
+        self.newest = SnapshotDigest(manifest.point.index, digest)
         self.finished_manifest = manifest
         self.manifest = manifest
         self.published = published
@@ -264,7 +271,7 @@ class Snapshots:
 
     def _finish(self, manifest: Manifest, digest: bytes) -> None:
         index = manifest.point.index
-        self.newest = (index, digest)
+        self.newest = SnapshotDigest(index, digest)
         started, self._finished_ns = self._started.pop(index, None), self._clock.monotonic_ns()
         if started is not None:
             self._metrics.snapshot_seconds.observe_ns(self._finished_ns - started)
@@ -281,7 +288,7 @@ class Snapshots:
     def _compare(self, index: int, reported: bytes) -> None:
         own = self._recent.get(index)
         if own is None:
-            if index > self.newest[0]:
+            if index > self.newest.last_index:
                 self._reported[index] = reported
             return
         if own.digest != reported:

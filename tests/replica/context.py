@@ -14,6 +14,7 @@ from neumann.format.special import Special
 from neumann.replica.context import Context, IoThreads
 from neumann.replica.metrics import Metrics
 from neumann.replica.replica import FailOnError
+from neumann.replica.waiters import Waiters
 from neumann.wal import Synced
 
 
@@ -22,6 +23,7 @@ class LoneContext(Context):
 
     def __init__(self, env: Env, config: Config) -> None:
         self.fail_on_error = FailOnError(self)
+        self.waiters = Waiters()
         self.env = env
         self.config = config
         self.paths = Paths(config.node.data_dir)

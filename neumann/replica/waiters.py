@@ -1,0 +1,78 @@
+"""`Waiters`: tasks that wait until a condition on the state of the node holds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+Condition = Callable[[], object]
+
+_DELAY_S = 0.001
+"""The tasks that a change has woken get this time to act on it, before the conditions are checked."""
+_INTERVAL_S = 0.01
+"""The least time between two checks, so that a waiter does not make each write more expensive."""
+
+
+class Waiters:
+    """Checks the conditions after a change, and wakes only the tasks whose condition holds.
+
+    A replica notifies it of each input to the core, including ticks, and of each applied entry. A condition
+    may also depend on time, or on a state that sends no notification: it is then checked at the next tick.
+    """
+
+    def __init__(self) -> None:
+        self.is_armed = False
+        """Whether `notify` has an effect. The write path tests it, which is cheaper than the call."""
+        self._waiting: dict[Condition, dict[asyncio.Future[None], None]] = {}
+        self._is_scheduled = False
+        self._next_check_s = 0.0
+
+    def notify(self) -> None:
+        """Report a change. The conditions are checked shortly, never in the middle of the caller's work."""
+        if self.is_armed:
+            loop = asyncio.get_running_loop()
+            loop.call_at(max(loop.time() + _DELAY_S, self._next_check_s), self._check)
+            self.is_armed = False
+            self._is_scheduled = True
+
+    async def until(self, condition: Condition, timeout_s: float | None = None) -> bool:
+        """Wait until `condition()` is true or the time is over, and return whether it is true now.
+
+        An error of the condition is raised here. Tasks that pass the same condition share its checks."""
+        limit = asyncio.timeout(timeout_s)
+        try:
+            async with limit:
+                while not condition():
+                    await self._wait(condition)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            return bool(condition())
+        return True
+
+    async def _wait(self, condition: Condition) -> None:
+        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        futures = self._waiting.setdefault(condition, {})
+        futures[woken] = None
+        self.is_armed = not self._is_scheduled
+        try:
+            await woken
+        finally:
+            del futures[woken]
+            if not futures:
+                del self._waiting[condition]
+            self.is_armed &= bool(self._waiting)
+
+    def _check(self) -> None:
+        self._is_scheduled = False
+        self.is_armed = bool(self._waiting)
+        self._next_check_s = asyncio.get_running_loop().time() + _INTERVAL_S
+        for condition, futures in list(self._waiting.items()):
+            try:
+                is_due = condition()
+            except Exception:  # each task calls it again, and gets the error itself
+                is_due = True
+            if is_due:
+                for woken in futures:
+                    if not woken.done():
+                        woken.set_result(None)
