@@ -117,7 +117,7 @@ def _in_frame(
             continue  # it can't be decoded, so it changed nothing (R3)
         if matching:
             op, table, key, _ = matching[0]
-            conditional = any(row[3] is not None for row in rows)
+            conditional = any(condition is not None for _, _, _, condition in rows)
             yield Entry(
                 timeline, index, header.time_ns, _NAMES[op], table, key, len(matching), len(rows), conditional
             )
@@ -127,7 +127,7 @@ def _rows(command: Any) -> list[tuple[int, str, str, object]]:
     """(operation, table, key, condition) of each row in a command, also of those that a batch only checks."""
     op, table, key, condition, _, _, value = command
     if op == BATCH:
-        return [(row[0], row[1], row[2], row[3]) for row in value]
+        return [(op, table, key, condition) for op, table, key, condition, *_ in value]
     return [(op, table, key, condition)]
 
 

@@ -4,17 +4,7 @@ One daemon thread per store keeps a connection to the control socket. It starts 
 and starts it again if it dies. The node process stops when its last control connection is gone, so it needs
 no process ids, and notices a killed application as well as one that closes.
 
-Control messages are MessagePack arrays. Releases replace each other through them, so they must stay stable.
-
-    to the node process     [ATTACH, identity, rank, may_replace, environment, restores], [DETACH]
-    its reply               [ATTACHED, whether identity and environment match, whether the application has
-                            fewer credentials, whether the identity matches], or
-                            [OUTDATED, its ports, whether it has restore_if_missing and applications]
-    then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
-                            [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
-
-Release 0.3.0 sends no environment, one field in ATTACHED, and none in OUTDATED. Release 0.4.0 does not send
-`restores`.
+control_messages.py has the protocol.
 """
 
 from __future__ import annotations
@@ -34,6 +24,25 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+from neumann.embedded.control_messages import (
+    ATTACH,
+    ATTACHED,
+    DETACH,
+    DETACHED,
+    FAILED,
+    LOG,
+    OUTDATED,
+    READY,
+    SCRIPT_RANK,
+    STARTING,
+    STOPPED,
+    WAITING,
+    Attach,
+    Attached,
+    Outdated,
+    Rank,
+    parse,
+)
 from neumann.env import local
 from neumann.env.child import is_frozen, python_command, start_helper
 from neumann.env.disk import RealDisk, exists
@@ -44,15 +53,14 @@ from neumann.errors import NeumannError, RefusedByState, Unavailable, directory_
 from neumann.format import rpc
 from neumann.format.names import Paths
 
-ATTACH, DETACH = "attach", "detach"
-STARTING, WAITING, READY, FAILED, STOPPED = "starting", "waiting", "ready", "failed", "stopped"
-ATTACHED, OUTDATED, DETACHED, LOG = "attached", "outdated", "detached", "log"
-SCRIPT_RANK = (-1, 0)
+__all__ = ["CLOSE_S", "READY", "SCRIPT_RANK", "STARTING", "Attachment", "Claim"]
+
 CLOSE_S = 60.0
 """The longest wait for a node process to stop. Its own limits for the upload and the handover are shorter."""
 
 _POLL_S = 0.02
-_RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
+_RETRY_S_MIN = 0.1
+_RETRY_S_MAX = 5.0
 _DEFER_S = 2.0
 """How long an application with fewer credentials than the node process leaves its restart to the others."""
 _RESTART_S = 10.0
@@ -136,9 +144,11 @@ class Attachment:
         self._data_dir = data_dir
         self._claim = claim
         self._has_run = not is_first
-        self._is_own = self._is_upload_due = self._defers = False
+        self._is_own = False
+        self._is_upload_due = False
+        self._defers = False
         self._root_refusal = refusal_of_root(data_dir)  # root only attaches to another user's node process
-        self._outdated: list[Any] | None = None  # the fields of the last reply, if it was OUTDATED
+        self._outdated: Outdated | None = None  # the last reply, if it was OUTDATED
         self._presence: list[io.FileIO] = []
         self._control: socket.socket | None = None
         self._sending = threading.Lock()
@@ -180,6 +190,12 @@ class Attachment:
                 self._leaving.set()
                 self._send([DETACH])
 
+    def join_at_exit(self) -> None:
+        """Block until `detach` has finished. An error is logged, because no caller is left to handle it."""
+        self._thread.join(CLOSE_S)
+        if (error := self.final_error) is not None:
+            log.error("the node of %s did not stop cleanly: %s", self._data_dir, error)
+
     def _send(self, message: list[Any]) -> None:
         if self._control is not None:
             with contextlib.suppress(OSError):  # the thread sees the end of the connection
@@ -188,7 +204,9 @@ class Attachment:
     # --- the thread ------------------------------------------------------------------------------
 
     def _supervise(self) -> None:
-        pause_s, crashes, directory = _RETRY_S_MIN, 0, self._claim.directory
+        pause_s = _RETRY_S_MIN
+        crashes = 0
+        directory = self._claim.directory
         try:
             while not self._leaving.is_set():
                 try:
@@ -220,20 +238,24 @@ class Attachment:
 
     def _attach_once(self) -> bool:
         """Attach, and listen until the connection ends. False if the node process died during its start."""
-        self.state, self.problem = STARTING, None
+        self.state = STARTING
+        self.problem = None
         directory = self._claim.directory
         try:
             messages = self._greet(may_replace=False) or self._start_or_replace()
             for kind, *fields in messages or ():
                 if kind == LOG:
-                    logging.getLogger(fields[0]).log(fields[1], "%s", fields[2])
+                    logger, level, text, *_ = fields
+                    logging.getLogger(logger).log(level, "%s", text)
                 elif kind in (WAITING, READY):
                     if self.state == STARTING and self._root_refusal is None:
                         self._hold(*self._locks())
                     self.problem = rpc.error_from_wire(fields[0]) if fields else None
                     directory.stat = directory.stat or os.stat(self._data_dir)
                     directory.has_log = kind == READY or (directory.has_log and self._has_log())
-                    self.state, self.failure, self._has_run = kind, None, True
+                    self.state = kind
+                    self.failure = None
+                    self._has_run = True
                     self._is_upload_due = self._claim.uploads and self._root_refusal is None
                 elif kind == FAILED:
                     error = rpc.error_from_wire(fields[0])
@@ -274,9 +296,13 @@ class Attachment:
     def _greet(self, *, may_replace: bool) -> Iterator[Any] | None:
         """The messages of the running node process. None if there is none, or it must be replaced."""
         self._disconnect()
-        claim, refusal, self._outdated = self._claim, self._root_refusal, None
-        rank, environment = (claim.rank, claim.environment) if refusal is None else (SCRIPT_RANK, "")
-        restores = claim.restores and refusal is None
+        claim = self._claim
+        refusal = self._root_refusal
+        self._outdated = None
+        if refusal is None:
+            attach = Attach(claim.identity, claim.rank, may_replace, claim.environment, claim.restores)
+        else:
+            attach = Attach(claim.identity, SCRIPT_RANK, may_replace, environment="")
         try:
             control = _open_private(lambda: local.connect(self._data_dir, local.CONTROL))
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError, BlockingIOError):
@@ -284,19 +310,23 @@ class Attachment:
         control.setblocking(True)
         with self._sending:
             self._control = control
-            self._send([ATTACH, claim.identity, rank, may_replace, environment, restores])
+            self._send([ATTACH, *attach])
             if self._leaving.is_set():
                 self._send([DETACH])
         messages = self._receive(control)
         kind, *fields = next(messages, (STOPPED,))
-        self._is_own = kind == ATTACHED and fields[0]
+        self._is_own = False
         if kind == OUTDATED:
-            self._outdated = fields or [None, True]
-        elif kind == ATTACHED:
-            self._defers = any(fields[1:-1])
-            if refusal is not None and claim.rank[0] > 0 and not fields[-1]:
-                raise refusal  # its settings would have no effect
-        return messages if kind == ATTACHED else None
+            self._outdated = parse(Outdated, fields)
+        if kind != ATTACHED:
+            return None
+        reply = parse(Attached, fields)
+        self._is_own = reply.is_own
+        self._defers = reply.has_fewer_credentials
+        has_settings = Rank(*claim.rank).priority > 0
+        if refusal is not None and has_settings and not (reply.is_own or reply.has_same_identity):
+            raise refusal  # its settings would have no effect
+        return messages
 
     def _receive(self, control: socket.socket) -> Iterator[Any]:
         unpacker = rpc.new_unpacker()
@@ -333,8 +363,8 @@ class Attachment:
                 if (messages := self._greet(may_replace=is_starter and may_replace)) or has_spawned:
                     return messages
                 if is_starter and self._outdated and not may_replace:
-                    ports, is_in_use = self._outdated[:2]
-                    self._check(ports)
+                    is_in_use = self._outdated.is_in_use
+                    self._check(self._outdated.ports)
                     may_replace = True
                     continue
                 has_spawned = is_starter and self._spawn(is_in_use)
@@ -465,9 +495,7 @@ def _detach_all() -> None:
             time.sleep(_POLL_S)
         attachment.detach()
     for attachment in attachments:
-        attachment._thread.join(CLOSE_S)
-        if (error := attachment.final_error) is not None:
-            log.error("the node of %s did not stop cleanly: %s", attachment._data_dir, error)
+        attachment.join_at_exit()
 
 
 os.register_at_fork(

@@ -1,6 +1,6 @@
 """The node process's side of the control socket: which applications are attached, and what is sent to them.
 
-embedded/attachment.py has the protocol.
+control_messages.py has the protocol.
 """
 
 from __future__ import annotations
@@ -11,7 +11,21 @@ import sys
 from collections.abc import Callable
 from typing import Any, cast
 
-from neumann.embedded.attachment import ATTACH, ATTACHED, DETACH, DETACHED, LOG, OUTDATED, STARTING
+from neumann.embedded.control_messages import (
+    ATTACH,
+    ATTACHED,
+    DETACH,
+    DETACHED,
+    LOG,
+    OUTDATED,
+    STARTING,
+    Attach,
+    Attached,
+    Outdated,
+    Rank,
+    credential_count,
+    parse,
+)
 from neumann.format import rpc
 
 LINGER_S = 2.0
@@ -26,14 +40,16 @@ class Applications(logging.Handler):
     The node sets `ports`, which it listens on; `reload`, which reads its certificates again; and
     `on_abandoned`, for when the last application that needs it has ended without detaching."""
 
-    def __init__(self, identity: str, rank: tuple[int, int], environment: str | None, restores: bool) -> None:
+    def __init__(self, identity: str, rank: Rank, environment: str | None, restores: bool) -> None:
         super().__init__()
         self.ports: list[int] = []
         self.reload: Callable[[], asyncio.Task[None]] | None = None
         self.on_abandoned: Callable[[], None] = lambda: None
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
-        self._identity, self._rank, self._environment = identity, rank, environment
+        self._identity = identity
+        self._rank = rank
+        self._environment = environment
         self._restores = restores
         self._warning: list[Any] | None = None
         self._loop = asyncio.get_running_loop()
@@ -45,7 +61,7 @@ class Applications(logging.Handler):
     def has_successor(self) -> bool:
         """Whether a remaining application will start the same node in another environment."""
         others = (one for one in self._attached if not one.is_leaving and not self._is_own(one))
-        return any(one.identity == self._identity and one.rank[0] >= 0 for one in others)
+        return any(one.identity == self._identity and one.rank.priority >= 0 for one in others)
 
     def accept(self) -> asyncio.Protocol:
         return _Connection(self)
@@ -82,42 +98,40 @@ class Applications(logging.Handler):
         elif level >= logging.WARNING:
             sys.stderr.write(f"{logging.getLevelName(level)} {name}: {text}\n")
 
-    def _attach(
-        self,
-        connection: _Connection,
-        identity: str,
-        rank: tuple[int, int],
-        may_replace: bool,
-        environment: str | None = None,
-        restores: bool = False,
-    ) -> None:
-        is_outranked = identity != self._identity and rank > self._rank
-        must_compare = identity == self._identity and restores and not self._restores
+    def attach(self, connection: _Connection, request: Attach) -> None:
+        """Accept an application, or tell it that this process has to be replaced."""
+        rank = Rank(*request.rank)
+        has_same_identity = request.identity == self._identity
+        is_outranked = not has_same_identity and rank > self._rank
+        must_compare = has_same_identity and request.restores and not self._restores
         if self.stop.is_set() or is_outranked or must_compare:
             is_in_use = self._restores and bool(self._attached) and not self.stop.is_set()
-            connection.send([OUTDATED, self.ports, is_in_use])
-            if may_replace:
+            connection.send([OUTDATED, *Outdated(self.ports, is_in_use)])
+            if request.may_replace:
                 self.stop.set()
             return
-        if identity == self._identity:
+        if has_same_identity:
             self._rank = max(self._rank, rank)
-        connection.identity, connection.rank, connection.environment = identity, rank, environment
+        connection.identity = request.identity
+        connection.rank = rank
+        connection.environment = request.environment
         self._attached.append(connection)
         if self._is_wanted_by(self._attached):
             self._linger.cancel()
         elif self._linger.cancelled():  # only scripts kept it running
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
-        has_fewer = (environment or "")[:3] < (self._environment or "")[:3]
-        connection.send([ATTACHED, self._is_own(connection), has_fewer, identity == self._identity])
+        has_fewer = credential_count(request.environment) < credential_count(self._environment)
+        connection.send([ATTACHED, *Attached(self._is_own(connection), has_fewer, has_same_identity)])
         if self._warning is not None:
             connection.send(self._warning)
-        if self.reload is not None and identity == self._identity:  # `open` returns after it
+        if self.reload is not None and has_same_identity:  # `open` returns after it
             self.reload().add_done_callback(lambda _: connection.send(self._state))
         else:
             connection.send(self._state)
         self.first_attached.set()
 
-    def _detach(self, connection: _Connection) -> None:
+    def detach(self, connection: _Connection) -> None:
+        """Let an application leave, and stop if no other one needs this process."""
         connection.is_leaving = True
         if not self._is_wanted_by([one for one in self._attached if one is not connection]):
             self.stop.set()  # it stays attached, and sees the connection end when this process does
@@ -125,7 +139,8 @@ class Applications(logging.Handler):
             self._attached.remove(connection)
             connection.send([DETACHED])
 
-    def _lose(self, connection: _Connection) -> None:
+    def lose(self, connection: _Connection) -> None:
+        """Forget an application whose connection has ended."""
         if connection in self._attached:
             self._attached.remove(connection)
             if not self._is_wanted_by(self._attached):
@@ -142,13 +157,13 @@ class Applications(logging.Handler):
         own."""
         if any(map(self._is_own, attached)):
             return True
-        return bool(attached) and all(one.rank[0] < self._rank[0] for one in attached)
+        return bool(attached) and all(one.rank.priority < self._rank.priority for one in attached)
 
 
 class _Connection(asyncio.Protocol):
     def __init__(self, applications: Applications) -> None:
         self.identity = ""
-        self.rank = (0, 0)
+        self.rank = Rank(0, 0)
         self.environment: str | None = None
         self.is_leaving = False
         self._applications = applications
@@ -170,9 +185,9 @@ class _Connection(asyncio.Protocol):
         self._unpacker.feed(data)
         for kind, *fields in self._unpacker:
             if kind == ATTACH:
-                self._applications._attach(self, *fields[:5])
+                self._applications.attach(self, parse(Attach, fields))
             elif kind == DETACH:
-                self._applications._detach(self)
+                self._applications.detach(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._applications._lose(self)
+        self._applications.lose(self)

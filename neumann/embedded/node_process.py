@@ -9,7 +9,7 @@ import logging
 import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgpack
 import uvloop
@@ -17,8 +17,17 @@ import uvloop
 from neumann.config import Config, SecurityConfig, split_address
 from neumann.embedded import lifecycle, protection_note
 from neumann.embedded.admin_socket import admin_handler
-from neumann.embedded.attachment import FAILED, READY, STARTING, STOPPED, WAITING
 from neumann.embedded.control import LINGER_S, Applications
+from neumann.embedded.control_messages import (
+    FAILED,
+    READY,
+    STARTING,
+    STOPPED,
+    WAITING,
+    Rank,
+    StartRequest,
+    parse,
+)
 from neumann.embedded.in_process import explain_lock
 from neumann.embedded.options import config_of
 from neumann.embedded.preflight import check as check  # noqa: PLC0414 - see attachment.Claim
@@ -46,13 +55,14 @@ _READY_REPORT_S = 0.5
 def main(control_fd: int, lock_fd: int) -> None:
     """Run the node that standard input describes."""
     faulthandler.enable()  # standard error is the only trace of a crash
-    uvloop.run(_main(control_fd, lock_fd, msgpack.unpackb(sys.stdin.buffer.read())))
+    request = parse(StartRequest, msgpack.unpackb(sys.stdin.buffer.read()))
+    uvloop.run(_main(control_fd, lock_fd, request))
 
 
-async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
-    identity, rank, data_dir, node_id, settings, restore_if_missing, *rest = request
-    environment, may_compare = rest or (None, False)  # release 0.3.0 does not send them
-    applications = Applications(identity, tuple(rank), environment, restore_if_missing)
+async def _main(control_fd: int, lock_fd: int, request: StartRequest) -> NoReturn:
+    data_dir = request.data_dir
+    restores = request.restore_if_missing
+    applications = Applications(request.identity, Rank(*request.rank), request.environment, restores)
     sockets = Sockets(data_dir)
     logging.basicConfig(handlers=[applications], level=logging.INFO, format="%(message)s")
     daemon.on_stop_signals(applications.stop.set)
@@ -69,14 +79,14 @@ async def _main(control_fd: int, lock_fd: int, request: list[Any]) -> NoReturn:
         await lifecycle.unless_stopped(applications.stop, applications.first_attached.wait())
         if not applications.first_attached.is_set():
             log.error("no application attached within %g s", LINGER_S)
-        config = daemon.with_open_files(config_of(data_dir, node_id, settings))
+        config = daemon.with_open_files(config_of(data_dir, request.node_id, request.settings))
         applications.ports = [
             split_address(a)[1] for a in (config.node.listen, config.node.admin_listen) if a
         ]
         if warning := protection_note.warning(RealDisk(), config):
             applications.warn_each(warning)
         process = _Process(applications, sockets, heartbeat)
-        await lifecycle.run(process, config, restore_if_missing=restore_if_missing, may_compare=may_compare)
+        await lifecycle.run(process, config, restore_if_missing=restores, may_compare=request.may_compare)
         applications.announce(STOPPED)
     except Exception as error:
         applications.stop.set()
@@ -149,7 +159,8 @@ class _Process:
 
 
 async def _serve(server: Running, applications: Applications, sockets: Sockets) -> None:
-    node, connect = server.node, asyncio.get_running_loop().connect_accepted_socket
+    node = server.node
+    connect = asyncio.get_running_loop().connect_accepted_socket
     applications.on_abandoned = partial(_upload_now, node)
     if node.config.security != SecurityConfig():
         applications.reload = server.reload.begin

@@ -17,6 +17,10 @@ import msgpack
 
 from neumann.config import Config, split_address
 from neumann.embedded import leftover
+from neumann.embedded.control_messages import (
+    StartRequest,
+    parse,
+)
 from neumann.embedded.options import config_of
 from neumann.env import daemon
 from neumann.env.disk import RealDisk
@@ -36,15 +40,16 @@ def check() -> None:
     logging.disable()  # the node process will log the same
     channel = socket.socket(fileno=int(sys.argv[1]))
     with channel.makefile("rb") as file:
-        ports, _, _, data_dir, node_id, settings, restore_if_missing, *_ = msgpack.unpackb(file.read())
+        ports, *fields = msgpack.unpackb(file.read())
+    request = parse(StartRequest, fields)
     reply: list[Any] = []
     try:
-        config = config_of(data_dir, node_id, settings)
+        config = config_of(request.data_dir, request.node_id, request.settings)
         _check_addresses(config, ports)
         access.load(RealDisk(), config)
         with contextlib.suppress(FileNotFoundError, Corrupt):  # the node is changing them: the start decides
             _check_member(config)
-        if restore_if_missing:
+        if request.restore_if_missing:
             asyncio.run(_check_repository(config))
     except NeumannError as error:
         reply.append(rpc.error_to_wire(error))

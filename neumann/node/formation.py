@@ -158,7 +158,8 @@ class Formation:
 
     async def form(self) -> None:
         """Create a new, empty cluster with this node as the only voter."""
-        env, own = self._env, self.config.node
+        env = self._env
+        own = self.config.node
         manifest = adopt.empty_base(
             own.id,
             own.advertise,
@@ -263,7 +264,8 @@ class Formation:
 
     def _settle(self, fetched: install.FetchedSnapshot, term: int) -> None:
         """Make the fetched snapshot this node's state. The vote record comes last."""
-        disk, own = self._env.disk, self.config.node
+        disk = self._env.disk
+        own = self.config.node
         install.activate(disk, self._paths, fetched, self.config.wal.segment_bytes_max)
         adopt.write_vote(disk, self._paths, fetched.manifest, own.id, self._storage_id, term)
 
@@ -285,7 +287,7 @@ async def remedy_elsewhere(env: Env, config: Config) -> str:
 
 
 def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
-    data = response["data"]
+    end_term, end_index = response.get("log_end", (0, 0))
     members_index, members = response["members"] or (0, ())
     return PeerReport(
         node_id=str(response["node_id"]),
@@ -297,13 +299,13 @@ def _parse_report(response: Mapping[str, Any], own_id: str) -> PeerReport:
         serves=bool(response["serves"]),
         sole_voter=bool(response["sole_voter"]),
         lists_us=own_id in response["peers"] or own_id in members,
-        data=Data(Timeline.parse(data[0]), int(data[1]), bytes(data[2]), int(data[3])) if data else None,
+        data=_data(response["data"]),
         peers=frozenset(str(peer) for peer in response["peers"]),
         members=frozenset(str(replica) for replica in members),
         members_index=int(members_index),
         spares=frozenset(str(spare) for spare in response["spares"]),
         data_dir=str(response.get("data_dir", "")),
-        end=(int(response["log_end"][0]), int(response["log_end"][1])) if "log_end" in response else (0, 0),
+        end=(int(end_term), int(end_index)),
         votes=bool(response.get("votes", response["vote"])),
         intact=response.get("whole") is not False,
         given_up=_given_up(response.get("given_up")),
@@ -321,8 +323,16 @@ def _given_up_to_wire(old: GivenUp | None) -> list[Any] | None:
 def _given_up(response: Sequence[Any] | None) -> GivenUp | None:
     if not response:
         return None
-    history = history_format.decode(response[1], "the peer's history")
-    return GivenUp(str(response[0]), history, (int(response[2][0]), int(response[2][1])))
+    aside_id, encoded_history, (end_term, end_index), *_ = response
+    history = history_format.decode(encoded_history, "the peer's history")
+    return GivenUp(str(aside_id), history, (int(end_term), int(end_index)))
+
+
+def _data(response: Sequence[Any] | None) -> Data | None:
+    if not response:
+        return None
+    timeline, index, digest, time_ns, *_ = response
+    return Data(Timeline.parse(timeline), int(index), bytes(digest), int(time_ns))
 
 
 def _history(data: bytes) -> History | None:

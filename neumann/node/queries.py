@@ -47,6 +47,12 @@ class ScanPage(NamedTuple):
     cursor: str
 
 
+class _Count(NamedTuple):
+    applied_index: int
+    rows: int
+    digest: bytes
+
+
 class LocalReads:
     """What every read on this node needs: its running replica, and the barrier."""
 
@@ -87,7 +93,7 @@ class Scans:
         self._io_thread = env.io_thread("scan")
         self._count_thread = env.io_thread("count")
         self._reads = reads
-        self._counted: tuple[int, int, bytes] | None = None
+        self._counted: _Count | None = None
 
     async def respond(self, params: Sequence[Any]) -> list[Any]:
         """The RPC method `scan`: rows, and the cursor of the next page."""
@@ -122,15 +128,19 @@ class Scans:
         rows: Any = store.peek_scan(*scan)
         if rows is None:
             rows = await self._read(self._io_thread, partial(store.view().scan, *scan))
-        count, key_start = min(limit, _fitting(rows)), len(table) + len(SEPARATOR)
-        page = [(row[key_start:], v[0], v[1], v[2]) for row, v in rows[:count]]
+        count = min(limit, _fitting(rows))
+        key_start = len(table) + len(SEPARATOR)
+        page = [
+            (row[key_start:], value, revision, time_ns) for row, (value, revision, time_ns) in rows[:count]
+        ]
         cursor = ""
         if len(rows) > count:
-            cursor = page[-1][0] if reverse else split_row_key(rows[count][0])[1]
+            boundary, _ = rows[count - 1 if reverse else count]
+            _, cursor = split_row_key(boundary)
         return ScanPage(page, cursor)
 
     async def tables(self, stale: bool) -> list[str]:
-        """It costs one seek a table."""
+        """Return the names of the tables that have a row. Each costs one seek."""
         view = await self._view(stale)
         return list(await self._read(self._io_thread, view.tables))
 
@@ -139,17 +149,18 @@ class Scans:
         applied."""
         replica = self._reads.replica()
         index = replica.applier.applied_index
-        if self._counted is None or self._counted[0] != index:
+        if self._counted is None or self._counted.applied_index != index:
             view = replica.store.view()
             rows, digest = await self._read(self._count_thread, lambda: (view.count(), view.content_digest()))
-            self._counted = (index, rows, digest)
-        return self._counted[1], self._counted[2]
+            self._counted = _Count(index, rows, digest)
+        return self._counted.rows, self._counted.digest
 
     async def stats(self) -> dict[str, Any]:
-        """Linearizable."""
+        """Return the counts and sizes of this node, at a linearizable index."""
         await self._reads.barrier()
         replica = self._reads.replica()
-        index, time_ns = replica.applier.applied_index, replica.state.time_ns
+        index = replica.applier.applied_index
+        time_ns = replica.state.time_ns
         rows, digest = await self.count()
         return {
             "total_entries": rows,
@@ -167,7 +178,7 @@ class Scans:
     @property
     def counted_rows(self) -> int | None:
         """The newest count of live rows, if there was one."""
-        return self._counted[1] if self._counted is not None else None
+        return self._counted.rows if self._counted is not None else None
 
     def close(self) -> None:
         """End the I/O threads."""
@@ -186,7 +197,7 @@ class Scans:
 
 def _fitting(rows: list[tuple[str, Version]]) -> int:
     """How many rows fit in one page. The first one always does."""
-    ends = accumulate([len(version[0] or b"") for _, version in rows])
+    ends = accumulate([len(value or b"") for _, (value, _, _) in rows])
     return max(1, bisect_right(list(ends), _PAGE_BYTES))
 
 
@@ -228,7 +239,8 @@ class Queries:
             if not stale:
                 await self._reads.barrier(limit_s)
             replica = self._reads.replica()
-            view, index = replica.store.view(), replica.applier.applied_index
+            view = replica.store.view()
+            index = replica.applier.applied_index
             result: QueryResult = await replica.repair.read_with_repair(
                 lambda: io_thread.run(
                     lambda: statement.run(view, index, sql, params, rows_max=rows_max, check=limit.check)

@@ -31,14 +31,16 @@ class Transactions:
     async def validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
         """Whether at one index during this call the ranges were as at `since`, and each (table, key,
         revision) held; revision 0 is an absent row. After the barrier, any node can tell."""
-        ranges, replica = Ranges(since, spans), self._reads.replica()
+        ranges = Ranges(since, spans)
+        replica = self._reads.replica()
         await self._reads.barrier()
-        before, changes = replica.applier.applied_index, replica.applier.changes
+        before = replica.applier.applied_index
+        changes = replica.applier.changes
         for count, row in enumerate(rows, 1):
             match row:
                 case (str() as table, str() as key, int() as revision):
-                    version = await self._get(table, key, True)
-                    if revision != (version[1] if version else 0):
+                    _, current, _ = await self._get(table, key, True) or (None, 0, 0)
+                    if revision != current:
                         return False
                 case _:
                     raise BadInput("a row to validate is an array of table, key and revision")

@@ -218,10 +218,11 @@ class KvRoutes:
         Nodes compare bytes. The same value may have others: its keys in another order, or 5.0 for 5.
         """
         code, table, key, condition, packed = op
-        if condition is not None and _has_value(op):
-            row = await self._node.get(table, key)
-            if row is not None and row[0] is not None and values.are_equal(row[0], condition[1]):
-                return code, table, key, (command.VALUE, row[0]), packed
+        match condition:
+            case (command.VALUE, expected):
+                stored, _, _ = await self._node.get(table, key) or (None, 0, 0)
+                if stored is not None and values.are_equal(stored, expected):
+                    return code, table, key, (command.VALUE, stored), packed
         return op
 
     async def _write(self, encoded: bytes, inputs: Inputs) -> Response:
@@ -233,7 +234,7 @@ class KvRoutes:
             rows: Sequence[Any] = ()
             if len(conditions) > 1:
                 with suppress(NeumannError):
-                    rows = await asyncio.gather(*(self._node.get(*one[:2]) for one in conditions))
+                    rows = await asyncio.gather(*(self._node.get(one.table, one.key) for one in conditions))
             raise explained(error, conditions, rows) from None
         headers = {"ETag": f'"{index}"', "X-Neumann-Index": str(index)}
         return Response(b'{"revision": %d}\n' % index, headers=headers)
@@ -271,7 +272,11 @@ def _header(request: Request, name: str) -> str | None:
 
 
 def _has_value(op: _Op) -> bool:
-    return op[3] is not None and op[3][0] == command.VALUE
+    _, _, _, condition, _ = op
+    match condition:
+        case (command.VALUE, _):
+            return True
+    return False
 
 
 def _batch_op(position: int, op: Any) -> _Op:

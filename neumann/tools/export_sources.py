@@ -111,8 +111,10 @@ class Expiries:
         self._time: SourceTime | None = None
         self._records: dict[tuple[str, str], _ExpiryRecord] = {}
         for row in source.rows(EXPIRY_TABLE, ""):
-            if (decoded := _decode(row)) and decoded[0].table in tables and decoded[0].key.startswith(prefix):
-                self._records[decoded[0].table, decoded[0].key] = decoded[1]
+            if decoded := _decode(row):
+                expiring, record = decoded
+                if expiring.table in tables and expiring.key.startswith(prefix):
+                    self._records[expiring.table, expiring.key] = record
 
     def join(self, row: Row) -> Row | None:
         """The row with its `expires_in`; None if it was deleted concurrently."""
@@ -122,18 +124,18 @@ class Expiries:
         return self._with_record(row, record)
 
     def _join_new(self, row: Row, rereads: int = _REREADS_MAX) -> Row | None:
-        _, _, name, _, _ = command.expiry_record(row.table, row.key, 1)
+        name = command.expiry_key(row.table, row.key)
         stored = self._source.get(EXPIRY_TABLE, name)
         if stored is None:  # the row is permanent, or it has just expired together with its record
             current = self._source.get(row.table, row.key)
             if current is None or current.revision == row.revision or not rereads:
                 return current
             return self._join_new(current, rereads - 1)  # it was rewritten, perhaps with an expiry
-        decoded = _decode(stored)
-        if decoded is None or decoded[1].revision < row.revision:
+        _, record = _decode(stored) or (None, None)
+        if record is None or record.revision < row.revision:
             return row
         # A newer record means that the row was rewritten again, and that it expires now.
-        return self._with_record(row, decoded[1]._replace(revision=row.revision))
+        return self._with_record(row, record._replace(revision=row.revision))
 
     def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
         if record is None or record.revision != row.revision:
@@ -153,5 +155,5 @@ def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
     record = command.read_expiry_record(values.from_json(row.value))
     if record is None:
         return None
-    written_ns = record.origin[1] if record.origin else parse_time(row.time)
+    _, written_ns = record.origin or (row.revision, parse_time(row.time))
     return record, _ExpiryRecord(record.revision or row.revision, record.seconds, written_ns)

@@ -151,7 +151,7 @@ def _command_line(one: Any) -> Fields:
         if op == command.OPEN:
             return {"op": "open"}
         if op == command.BATCH:
-            rows = [f"{_OPS.get(row[0], '?')} {row[1]}/{row[2]}" for row in value]
+            rows = [f"{_OPS.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in value]
             return {"op": "batch", "rows": rows} | inside
         line = {"op": _OPS.get(op, "?"), "table": table_name, "key": key} | inside
         if value is not None:
@@ -227,7 +227,8 @@ class _RecordFile(NamedTuple):
         decoded = self.decode(data, path)
         if self.decode_slot is None:
             return Inspection(self.kind, _fields(decoded), iter(()))
-        return Inspection(self.kind, _fields(decoded[1]), self._slots(data, path))
+        _, record = decoded
+        return Inspection(self.kind, _fields(record), self._slots(data, path))
 
     def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
         assert self.decode_slot is not None

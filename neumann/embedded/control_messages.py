@@ -1,0 +1,93 @@
+"""The messages between an application (attachment.py) and its node process (control.py).
+
+They are MessagePack arrays. Releases replace each other through them, so a field is only ever added at the
+end, with a default for the releases that do not send it.
+
+    to the node process     [ATTACH, *Attach], [DETACH]
+    its reply               [ATTACHED, *Attached] or [OUTDATED, *Outdated]
+    then                    [STARTING] every second until the node runs, [WAITING, error], [READY],
+                            [FAILED, error], [LOG, logger, level, text], [DETACHED], [STOPPED]
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeVar
+
+ATTACH = "attach"
+DETACH = "detach"
+STARTING = "starting"
+WAITING = "waiting"
+READY = "ready"
+FAILED = "failed"
+STOPPED = "stopped"
+ATTACHED = "attached"
+OUTDATED = "outdated"
+DETACHED = "detached"
+LOG = "log"
+_COUNT_DIGITS = 3
+
+
+class Rank(NamedTuple):
+    """Decides whose settings the node process uses: the higher priority wins, and then the later `open`.
+
+    The priority is negative for a script, and positive for an application with settings or a node id."""
+
+    priority: int
+    opened_ns: int
+
+
+SCRIPT_RANK = Rank(-1, 0)
+
+
+class StartRequest(NamedTuple):
+    """What a node process reads on standard input. Release 0.3.0 does not send the last two fields."""
+
+    identity: str
+    rank: tuple[int, int]
+    data_dir: str
+    node_id: str
+    settings: dict[str, Any]
+    restore_if_missing: bool
+    environment: str | None = None
+    may_compare: bool = False
+
+
+class Attach(NamedTuple):
+    """See `attachment.Claim`. Release 0.4.0 added `environment`, and 0.5.0 added `restores`."""
+
+    identity: str
+    rank: tuple[int, int]
+    may_replace: bool
+    environment: str | None = None
+    restores: bool = False
+
+
+class Attached(NamedTuple):
+    """How the application compares with the node process. Release 0.3.0 sends only the first field."""
+
+    is_own: bool
+    """Whether both the identity and the environment match."""
+    has_fewer_credentials: bool = False
+    has_same_identity: bool = False
+
+
+class Outdated(NamedTuple):
+    """The node process has to be replaced. Release 0.3.0 sends no field."""
+
+    ports: list[int] | None = None
+    is_in_use: bool = True
+    """Whether it has `restore_if_missing`, and applications are attached."""
+
+
+_Message = TypeVar("_Message", StartRequest, Attach, Attached, Outdated)
+
+
+def parse(kind: type[_Message], fields: Sequence[Any]) -> _Message:
+    """Give the fields their names, and ignore those that a later release has added."""
+    return kind(*fields[: len(kind._fields)])
+
+
+def credential_count(environment: str | None) -> int:
+    """Return the number of credentials with which an environment begins, or -1 if there is no environment."""
+    return int(environment[:_COUNT_DIGITS]) if environment else -1
