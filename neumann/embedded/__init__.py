@@ -17,6 +17,7 @@ node_process.py     the node process
 preflight.py        checks an `open` before it replaces the node process
 sockets.py          the node process's listening sockets
 control.py          its attached applications
+control_messages.py what they and the node process send to each other
 admin_socket.py     its HTTP API, for neumann-admin
 """
 
