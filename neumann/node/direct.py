@@ -11,7 +11,6 @@ from typing import Protocol
 
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.replica.replica import Replica
-from neumann.replica.responses import Version
 from neumann.store.store import COLD
 from neumann.store.table_reader import PeekResult
 
@@ -100,9 +99,6 @@ class DirectWrites:
             future, _ = self.pending.pop(call_id)
             if not future.done():
                 future.set_exception(error)
-
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        """It submits no reads."""
 
     def flush(self) -> None:
         """Writers that shared this frame will probably share the next one, and its one sync."""

@@ -121,7 +121,8 @@ class TimelineGuard:
                 )
                 await self._end(replica, lower, why)
         self._is_ending = state.ended is None and self._meeting is not None and self._meeting.is_lost
-        served, self.serves = self.serves, state.ended is not None or (self._meeting or winner) is None
+        served = self.serves
+        self.serves = state.ended is not None or (self._meeting or winner) is None
         self.has_evaluated = True
         if self.serves != served:
             replica.changed()

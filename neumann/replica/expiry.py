@@ -260,9 +260,6 @@ class Expiry:
     def _try_again(self, due: _Due) -> None:
         heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))
 
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        """Expiry submits no reads."""
-
     def flush(self) -> None:
         """Nothing is buffered."""
 

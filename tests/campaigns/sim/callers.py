@@ -20,7 +20,7 @@ from neumann.format.command import split_row_key
 from neumann.node.direct import DirectWrites, read_now
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink, Version
+from neumann.replica.responses import FutureSink
 from neumann.store.store import COLD
 
 SHORT_PATHS = (
@@ -121,9 +121,6 @@ class Callers:
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         for call_id in ids:
             self._pending.pop(call_id).set_exception(error)
-
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        raise AssertionError("only writes share the connection")
 
     def flush(self) -> None:
         """Each response has its own future."""

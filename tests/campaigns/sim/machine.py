@@ -19,7 +19,7 @@ from neumann.format import rpc
 from neumann.format.command import row_key
 from neumann.format.names import Paths
 from neumann.node.node import Node
-from neumann.replica.responses import FutureSink, Version
+from neumann.replica.responses import FutureSink
 from neumann.server.rpc import _hello
 from tests.campaigns.sim.callers import Callers
 from tests.campaigns.sim.checkers.violation import require
@@ -52,9 +52,6 @@ class Burst:
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         for position, call_id in enumerate(ids):
             self._put(call_id, [None, [first_index + position, outcomes[position] if outcomes else 0]])
-
-    def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        raise AssertionError("nobody asked for rows")
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         for call_id in ids:
