@@ -34,7 +34,7 @@ class Directory:
     timeline: str = ""
     rows: set = field(default_factory=set)
     is_overtaken: bool = False
-    """Another instance has started since this directory was last protected."""
+    """Another instance has started or uploaded since this directory was last protected."""
     was_in_conflict: bool = False
     """It has run while a conflict was allowed, so it may have recorded a rival."""
     reported_rival: bool = False
@@ -77,7 +77,7 @@ class Checker:
             is_new = not self.promised and not latest.choices
             require(is_new or not latest.refusal, "refused", f"latest: {latest.refusal}")
 
-    def allow_conflict(self, excuse):
+    def _allow_conflict(self, excuse):
         self.excuse = self.excuse or excuse
         for name in self.running:
             self.directories[name].was_in_conflict = True
@@ -90,10 +90,16 @@ class Checker:
         self.running.add(instance.name)
         self._skews_s.add(skew_s)
         if excuse:
-            self.allow_conflict(excuse)
+            self._allow_conflict(excuse)
         for directory in self.directories.values():
             if directory is not own or len(self.running) > 1:
                 directory.is_overtaken = True
+
+    def uploads_late(self):
+        """A killed instance acts once more, after others have started."""
+        self._allow_conflict("overlap")
+        for directory in self.directories.values():
+            directory.is_overtaken = True
 
     def _divergence(self, directory, link):
         latest = self.bucket.latest()

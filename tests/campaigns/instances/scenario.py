@@ -201,7 +201,7 @@ class Scenario:
         world.kill(old)
         successor = asyncio.ensure_future(self.single_run())
         await asyncio.sleep(self.random.uniform(0.01, 4))
-        world.checker.allow_conflict("overlap")
+        world.checker.uploads_late()
         old.link.deliver_late()
         world.step("late upload", old.name)
         await successor
