@@ -39,7 +39,7 @@ class Scenario:
             self.handover,
             self.race,
         ]
-        episodes = [self.single_run, self.round_trip] + self.random.sample(rare, 3)
+        episodes = [self.single_run, self.round_trip, *self.random.sample(rare, 3)]
         await self.random.choice((self.single_run, self.killed_start, self.race))()
         for _ in range(EPISODES):
             if self.chance(0.7):
