@@ -15,7 +15,7 @@ from neumann.restore.plan import Plan
 from tests.campaigns.sim import disaster
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.disaster import rejoin, strike
-from tests.campaigns.sim.keeping import keep_all_up
+from tests.campaigns.sim.keeping import form, keep_all_up
 from tests.campaigns.sim.world import World
 from tests.support.restores import restore
 
@@ -88,6 +88,41 @@ def test_a_restore_that_advises_to_run_it_again_is_run_again(monkeypatch: pytest
     monkeypatch.setattr(disaster, "restore", first_finish)
     world = _live_through(ARCHIVED_SEEDS[0])
     assert world.counts["restore again"] == 1 and len(asked) >= 2
+
+
+def test_a_resumed_restore_may_lack_what_was_archived_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The world checked the result of the first attempt against the archive at the time of the second."""
+    world = World(ARCHIVED_SEEDS[0])
+    reports = list[RestoreReport]()
+    has_archived_more = asyncio.Event()
+
+    async def interrupted(env: Env, plan: Plan) -> RestoreReport:
+        if reports:
+            return reports[0]._replace(adopted=None)
+        reports.append(await restore(env, plan))
+        await has_archived_more.wait()
+        raise Unavailable("it was interrupted", remedy=disaster.AGAIN)
+
+    async def script() -> None:
+        leading = await form(world)
+        process, node = leading.running
+        await process.call(node.archive_flush(LIMIT_S))
+        apart = next(machine for machine in world.machines if machine is not leading)
+        world.network.isolate(apart.name, [machine.name for machine in world.machines])
+        apart.is_held = apart.is_stale = apart.is_apart = True
+        world.crash(apart, loses_power=False)
+        restoring = asyncio.create_task(disaster._restore(world, world.random("what"), apart))
+        await world.until(lambda: bool(reports), LIMIT_S, "the first attempt has its result")
+        await process.call(node.archive_flush(LIMIT_S))
+        world.check_files()
+        has_archived_more.set()
+        assert (await restoring).restored.reached_index < world.archive.last.index
+
+    monkeypatch.setattr(disaster, "restore", interrupted)
+    monkeypatch.setattr(disaster, "_LATEST_SHARE", 1)
+    monkeypatch.setattr(disaster, "_CRASH_SHARE", 0)
+    with world:
+        world.loop.run(script())
 
 
 def test_old_nodes_that_continue_with_what_they_have(monkeypatch: pytest.MonkeyPatch) -> None:
