@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import repeat
 from typing import Any, cast
 
 import msgpack
@@ -403,10 +404,7 @@ class _Connection(asyncio.Protocol):
             self._responses += [(1, i, None, (index, o)) for index, (i, o) in enumerate(pairs, first_index)]
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        self._responses += [
-            (1, i, None, row if row is not None and row[0] is not None else None)
-            for i, row in zip(ids, rows, strict=True)
-        ]
+        self._responses += zip(repeat(rpc.RESPONSE), ids, repeat(None), rows)
 
     def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
         self._flow.postpone(ids, rows)

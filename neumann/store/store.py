@@ -105,7 +105,7 @@ class LsmTree:
         """HOT PATH. The versions of the first rows, and the size of their values. It stops after the row that
         exceeds `bytes_max`, and returns None if one needs a disk read.
 
-        A row that was written or read recently costs no call."""
+        A deleted row is None. A row that was written or read recently costs no call."""
         written = self._levels.active.rows.get
         read = self.rows.young().get
         is_cache_current = not self._levels.frozen
@@ -120,19 +120,28 @@ class LsmTree:
                     return None
                 else:
                     version = peeked
+            if version is None or (value := version[0]) is None:
+                versions.append(None)
+                continue
             versions.append(version)
-            if version is not None and (size := size + len(version[0] or b"")) > bytes_max:
+            size += len(value)
+            if size > bytes_max:
                 break
         self.rows.hits += hits
         return versions, size
 
     def get_some(self, rows: Sequence[str], bytes_max: int) -> list[Version | None]:
-        """`get` of the first rows. It stops after the row that exceeds `bytes_max`."""
+        """The versions of `peek_some`, read from the disk if necessary. Any thread may call it."""
         versions: list[Version | None] = []
         size = 0
         for row in rows:
-            versions.append(version := self.get(row))
-            if version is not None and (size := size + len(version[0] or b"")) > bytes_max:
+            version = self.get(row)
+            if version is None or (value := version[0]) is None:
+                versions.append(None)
+                continue
+            versions.append(version)
+            size += len(value)
+            if size > bytes_max:
                 break
         return versions
 

@@ -12,6 +12,7 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.table import Version
+from neumann.replica.responses import as_version
 from neumann.store.memtable import FrozenMemtable
 from neumann.store.store import COLD, LsmTree
 from neumann.store.view import View
@@ -36,8 +37,10 @@ def check_reads(store: LsmTree, view: View, model: Rows, rng: random.Random) -> 
         assert store.peek(row) == expected, "what was read is cached"
     every = [*model, "t\0none"]
     versions = store.get_some(every, 1 << 30)
-    assert versions == [store.peek(row) for row in every]
-    assert store.peek_some(every, 1 << 30) == (versions, sum(len(one[0] or b"") for one in versions if one))
+    assert versions == [as_version(model.get(row)) for row in every]
+    is_cold = COLD in map(store.peek, every)
+    size = sum(len(value) for value, _, _ in filter(None, versions))
+    assert store.peek_some(every, 1 << 30) == (None if is_cold else (versions, size))
     assert view.scan() == live(model)
     bounds = ["", *rng.choices([*model, "a", "t\0", "zz"], k=3)]
     for start in bounds:
