@@ -13,7 +13,7 @@ from bench.harness.load import Load
 from bench.harness.measured import Measured, Round, growth, tell
 from bench.harness.neumann import Neumann
 from bench.harness.stage import OURS, Stage
-from neumann.client.link import Link
+from neumann.client.rpc.link import Link
 from neumann.config import split_address
 
 WATCHERS = 100

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import subprocess
 import sys
 import threading
@@ -15,20 +14,7 @@ import neumann
 import neumann.sync
 from neumann.config import reader
 from neumann.errors import ConfigError, InUse, TooLarge, Unavailable
-from neumann.sync import Store
 from tests.support.cluster import Cluster
-
-
-def test_it_has_every_method_of_the_store_with_the_same_parameters() -> None:
-    for name, method in inspect.getmembers(neumann.Store, inspect.isfunction):
-        if not name.startswith("_"):
-            mirrored = inspect.signature(getattr(Store, name)).parameters.values()
-            if name in ("transact", "lead"):  # its function has no await either
-                assert [p.name for p in mirrored] == list(inspect.signature(method).parameters)
-                continue
-            assert [str(p) for p in mirrored] == [
-                str(p) for p in inspect.signature(method).parameters.values()
-            ]
 
 
 async def test_updates_of_several_programs_lose_nothing(tmp_path: Path) -> None:
@@ -166,4 +152,4 @@ def test_a_client_works_in_another_event_loop(tmp_path: Path) -> None:
 
         asyncio.run(use())
         asyncio.run(use())
-        assert len(client._contacts) == 1
+        assert len(client.transport._contacts) == 1

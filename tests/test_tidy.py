@@ -26,8 +26,9 @@ ROOT = Path(__file__).resolve().parent.parent
 LAYERS = (
     ("__main__",),
     ("cli", "contrib"),
-    ("sync",),
     ("__init__",),
+    ("sync",),
+    ("opening",),
     ("shared",),
     ("embedded",),
     ("repository",),

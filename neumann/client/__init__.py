@@ -1,29 +1,29 @@
-"""A client of a cluster, over RPC: `async with neumann.connect("h1:7878,h2:7878") as db: ...`.
+"""The async API. `Store` is one class over a `Transport`, which its components use too.
 
-client.py      retries requests
-contact.py     finds the leader
-session.py     makes retried writes idempotent
-link.py        one connection
-rows.py        rows and batch operations
-tables.py      typed tables; models.py converts their values
-arguments.py   argument validation
-queue.py       job queues; jobs.py has their rows, blocking_queue.py has them for neumann.sync
-turn.py        a mutex whose waiters share an outage
-watch.py       watches
-transaction.py transactions; blocking_transaction.py has them for neumann.sync
-locks.py       locks; lock_queue.py has their waiters, urgent.py their connection
-held.py        what the holder of a lock gets
-leading.py     runs a function in one instance
-backup.py      backups that a client takes
-background.py  work that outlives a call
-blocking_rows.py  updates, scans, watches and locks for neumann.sync
-store.py       the base class of the client and the embedded store
+store.py        `Store`; client.py has its subclass for `neumann.connect`
+transport.py    the `Transport` protocol; rpc/ implements it over the network
+context.py      the clocks and the state that the components of a store share
+lifetime.py     how `close` ends calls; background.py has the work that outlives a call
+row_cache.py    the row cache of a shared store
+arguments.py    argument checks
+
+rows.py         rows and batch operations
+reads.py        gets and scans
+writes.py       batches, updates and `delete_all`; turn.py lets their tasks take turns
+tables.py       typed tables; models.py converts their values
+watch.py        watches
+transaction.py  transactions; attempt.py has their logic
+lease.py        the lease of a lock or a job
+locks.py        locks; lock_queue.py has their waiters, and held.py what their holder gets
+leading.py      runs a function in one instance
+queue.py        job queues; jobs.py has their rows, and delivery.py their workers
+backup.py       backups that a client takes; protection.py waits for the automatic ones
 """
 
 from __future__ import annotations
 
 from neumann.client.client import Client
-from neumann.client.locks import Held
+from neumann.client.held import Held
 from neumann.client.rows import Check, Delete, Extend, Put, Row, batch_of, condition
 from neumann.client.store import Store
 from neumann.client.watch import Change

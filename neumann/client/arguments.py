@@ -6,13 +6,17 @@ would reject or change on the way.
 
 from __future__ import annotations
 
+import inspect
 import reprlib
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, TypeVar
 
 from neumann.errors import BadInput
 from neumann.format import command
 from neumann.query.statement import Params
+
+T = TypeVar("T")
 
 
 def text(name: str, value: object) -> str:
@@ -42,9 +46,57 @@ def seconds(name: str, value: Any, *, may_be_zero: bool = False) -> float:
 
 def items(name: str, value: object) -> list[Any]:
     """The elements of any iterable but a string. A generator is consumed once."""
+    if type(value) is list:  # The usual case skips the slow check for `Iterable`.
+        return value.copy()
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
         raise _invalid(name, "a list", value)
     return list(value)
+
+
+def addresses(value: object) -> list[str]:
+    """The addresses in a list, or in a string that separates them with commas."""
+    if not isinstance(value, str):
+        value = ",".join(text("an address", one) for one in items("addresses", value))
+    return [part.strip() for part in value.split(",") if part.strip()]
+
+
+def encoded_command(value: object) -> bytes:
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise _invalid("an encoded command", "bytes", value)
+    return bytes(value)
+
+
+def check_callable(name: str, value: object) -> None:
+    if not callable(value):
+        raise _invalid(name, "a function", value)
+
+
+def check_callback(name: str, value: object) -> None:
+    """Accept None, or a function that is not async."""
+    if value is not None and (not callable(value) or inspect.iscoroutinefunction(value)):
+        raise _invalid(name, "a function that is not async", value)
+
+
+def call_plain(function: Callable[[Any], T], argument: object) -> T:
+    """Call the application's function. Refuse one whose body a plain call does not run."""
+    check_callable("function", function)
+    result = function(argument)
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise BadInput("the function must not be async; nothing was written", remedy="define it with def")
+    is_generator = isinstance(result, GeneratorType) and inspect.isgeneratorfunction(function)
+    if is_generator or isinstance(result, AsyncGeneratorType):
+        raise BadInput("the function must not be a generator; nothing was written", remedy="return a list")
+    return result
+
+
+def call_async(function: Callable[[Any], Awaitable[T]], argument: object) -> Awaitable[T]:
+    """Call the application's async function, and return the result for the caller to await."""
+    check_callable("function", function)
+    running = function(argument)
+    if not inspect.isawaitable(running):
+        raise BadInput("the function must be async", remedy="define it with async def, and without yield")
+    return running
 
 
 def sql_params(value: object) -> Params:

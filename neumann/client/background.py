@@ -34,10 +34,14 @@ class Background:
             while (tasks := self._of(loop)) and loop.time() < deadline:
                 await asyncio.wait(tasks, timeout=deadline - loop.time())
         finally:
-            for task in self._of(loop):
-                task.cancel()
+            self.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+    def cancel(self) -> None:
+        """Cancel the tasks of the current event loop."""
+        for task in self._of(asyncio.get_running_loop()):
+            task.cancel()
 
     def _of(self, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
         return [task for task in self._tasks.copy() if task.get_loop() is loop and not task.done()]

@@ -31,7 +31,8 @@ async def back_up(
 ) -> BackupResult:
     """A cancelled backup leaves what a killed one does: files that the next backup reuses or removes.
     `key_file` is None if there is none, and "" if the caller requested clear text."""
-    location, bridge = resolve(path_text(repository)), Bridge()
+    location = resolve(path_text(repository))
+    bridge = Bridge()
     cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
 
     def work() -> BackupResult:

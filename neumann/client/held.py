@@ -26,10 +26,11 @@ class Held(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        return not (isinstance(self, Lease) and self.is_valid())
+        """Whether the holder can no longer rely on the lock. Any thread may read it."""
+        return not (isinstance(self, LiveHeld) and self.is_valid())
 
 
-class Lease(Held):
+class LiveHeld(Held):
     """The `Held` that a block gets. It still unpacks, compares, prints and pickles as the two fields."""
 
     is_valid: Callable[[], bool] = staticmethod(lambda: False)
@@ -41,6 +42,9 @@ class Lease(Held):
         return repr(Held(*self))
 
 
+def lock_lost(name: str, reason: str) -> LockLost:
+    return LockLost(f"the lock {name!r} was lost: {reason}", detail={"name": name})
+
+
 def row_is_gone(name: str) -> LockLost:
-    text = f"the lock {name!r} was lost: its row has expired, or was deleted or replaced"
-    return LockLost(text, detail={"name": name})
+    return lock_lost(name, "its row has expired, or was deleted or replaced")

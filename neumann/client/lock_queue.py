@@ -19,8 +19,11 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from neumann.client.rows import Check, Delete, Extend, Operation, Put, Row, batch_of
-from neumann.client.watch import Watchable
+from neumann.client import reads
+from neumann.client.lease import removal
+from neumann.client.rows import Check, Extend, Operation, Put, Row, batch_of
+from neumann.client.transport import Transport
+from neumann.client.watch import newest_index, read_changes
 from neumann.errors import (
     BackPressure,
     Compacted,
@@ -48,13 +51,13 @@ _GOLDEN_RATIO = 0.618
 class Contender:
     """One attempt to get a lock. `sent_s` is when its latest write was sent, on the event loop's clock."""
 
-    def __init__(self, store: Watchable, name: str, ttl: float) -> None:
+    def __init__(self, transport: Transport, name: str, ttl: float) -> None:
         self.sent_s = 0.0
-        self._store = store
+        self._transport = transport
         self._name = name
         self._ttl = ttl
         self._loop = asyncio.get_running_loop()
-        self._value = {"owner": store._entropy.token(8).hex()}
+        self._value = {"owner": transport.context.entropy.token(8).hex()}
         self._take = Put(LOCK_TABLE, name, self._value, if_absent=True, expires_in=ttl)
         self._prefix = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32] + "/"
         self._flag = self._prefix + "~"
@@ -69,7 +72,7 @@ class Contender:
         """Write the lock's row and return its revision. None if that would need a wait and `wait` is false.
 
         After any exception, `withdraw` must run."""
-        command.check_expiry(await self._store._feature_level())
+        command.check_expiry(await self._transport.feature_level())
         try:
             return await self._write([self._take, Check(LOCK_QUEUE_TABLE, self._flag, if_absent=True)])
         except ConditionFailed as failed:
@@ -111,7 +114,8 @@ class Contender:
     async def _wait_for(self, table: str, key: str, poll_s: float) -> None:
         """Wait until the row is deleted. Every waiter runs this loop, so it scans only if the queue
         stalls."""
-        free_at, check_s = 0, self._loop.time() + poll_s
+        free_at = 0
+        check_s = self._loop.time() + poll_s
         while True:
             if self._loop.time() >= self._renew_s:
                 with suppress(Paused, Unavailable, OutcomeUnknown):  # an expired ticket is written again
@@ -119,7 +123,10 @@ class Contender:
             if await self._is_deleted(table, key, min(self._renew_s, check_s)):
                 return
             if self._loop.time() >= check_s:
-                if table == LOCK_TABLE or await self._store.get(LOCK_TABLE, self._name) is not None:
+                if (
+                    table == LOCK_TABLE
+                    or await reads.get(self._transport, LOCK_TABLE, self._name) is not None
+                ):
                     free_at = 0
                 else:
                     if free_at and await self._stayed_free(free_at, self._since):
@@ -147,13 +154,19 @@ class Contender:
         before, onward, lock = await asyncio.gather(
             self._scan(1, stop=self._ticket, reverse=True),
             self._scan(2, start=self._ticket),
-            self._store.get(LOCK_TABLE, self._name),
+            reads.get(self._transport, LOCK_TABLE, self._name),
         )
         return before, onward, lock
 
     async def _scan(self, limit: int, *, start: str = "", stop: str = "", reverse: bool = False) -> list[Row]:
-        rows = self._store.scan(
-            LOCK_QUEUE_TABLE, prefix=self._prefix, start=start, stop=stop, limit=limit, reverse=reverse
+        rows = reads.Scan(
+            self._transport,
+            LOCK_QUEUE_TABLE,
+            prefix=self._prefix,
+            start=start,
+            stop=stop,
+            limit=limit,
+            reverse=reverse,
         )
         return [row async for row in rows]
 
@@ -161,23 +174,23 @@ class Contender:
         """Watch the row until the deadline."""
         try:
             while (wait_s := deadline_s - self._loop.time()) > 0:
-                changes, self._since = await self._store._changes(table, key, self._since, wait_s)
-                if any(changed == key and value is None for changed, value, *_ in changes):
+                changes, self._since = await read_changes(self._transport, table, key, self._since, wait_s)
+                if any(change.key == key and change.packed is None for change in changes):
                     return True
             return False
         except BackPressure:  # the node has too many watchers: poll
             await asyncio.sleep(wait_s)
         except Compacted:
             pass  # the read below tells
-        self._since = await self._store.index()
-        return await self._store.get(table, key) is None
+        self._since = await newest_index(self._transport)
+        return await reads.get(self._transport, table, key) is None
 
     async def _stayed_free(self, since: int, through: int) -> bool:
         """Whether no client has taken the lock between these indexes. False if that is unknown."""
         try:
             while since < through:
-                changes, reached = await self._store._changes(LOCK_TABLE, self._name, since, 0.0)
-                if any(changed == self._name for changed, *_ in changes):
+                changes, reached = await read_changes(self._transport, LOCK_TABLE, self._name, since, 0.0)
+                if any(change.key == self._name for change in changes):
                     return False
                 if reached == since:  # only markers follow, which a watch does not pass
                     break
@@ -188,7 +201,7 @@ class Contender:
 
     async def _evict_first(self, free_at: int) -> None:
         for first in await self._scan(1, stop=self._ticket):
-            if not await self._stayed_free(free_at, await self._store.index()):
+            if not await self._stayed_free(free_at, await newest_index(self._transport)):
                 return  # the queue moved during the scan, so this ticket has only just become the first
             with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
                 await self._write(removal(LOCK_QUEUE_TABLE, first.key, first.revision))
@@ -198,16 +211,16 @@ class Contender:
         outcome."""
 
         async def commit() -> int:
-            await self._store._await_watches()
+            await self._transport.context.await_watches()
             self._may_hold = is_taking = operations[0] is self._take
             try:
-                return await self._store._commit(batch_of(operations))
+                return await self._transport.commit(batch_of(operations))
             except NeumannError as error:
                 self._may_hold = is_taking and isinstance(error, OutcomeUnknown)
                 raise
 
         self.sent_s = self._loop.time()
-        self._writing = self._store._background.spawn(commit())
+        self._writing = self._transport.context.background.spawn(commit())
         return await asyncio.shield(self._writing)
 
     async def _undo(self) -> None:
@@ -228,21 +241,15 @@ class Contender:
             None,
         )
         with suppress(ConditionFailed):
-            await self._store._commit_urgently(command.batch([row, record]))
+            await self._transport.commit_urgently(command.batch([row, record]))
 
     async def _dequeue(self) -> None:
-        await self._store._commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket)))
+        await self._transport.commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket)))
         for first in await self._scan(1):
             if first.key == self._flag:
                 with suppress(ConditionFailed):
                     last = removal(LOCK_QUEUE_TABLE, self._flag, first.revision)
-                    await self._store._commit_urgently(batch_of(last))
-
-
-def removal(table: str, key: str, revision: int | None = None) -> list[Operation]:
-    """Delete a row together with its expiry record, which would otherwise cost the leader two more
-    entries."""
-    return [Delete(table, key, revision), Delete(EXPIRY_TABLE, expiry_key(table, key))]
+                    await self._transport.commit_urgently(batch_of(last))
 
 
 async def persist(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float) -> None:
@@ -252,7 +259,7 @@ async def persist(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float)
         try:
             return await cleanup()
         except NeumannError as error:
-            if asyncio.get_running_loop().time() > deadline:
+            if error.detail.get("unusable") or asyncio.get_running_loop().time() > deadline:
                 log.warning("could not release the lock %r, so it is left to expire: %s", name, error)
                 return
         await asyncio.sleep(_RETRY_S)

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from neumann.client.arguments import text
+from neumann.client.arguments import call_plain, text
 from neumann.client.rows import Row
 from neumann.errors import BadInput, ModelMismatch
 
@@ -30,7 +30,9 @@ class Codec(Generic[M]):
     def __init__(self, table: str, model: type[M]) -> None:
         import msgspec  # a program without typed tables starts faster
 
-        self.table, self._model, self._msgspec = text("name", table), model, msgspec
+        self.table = text("name", table)
+        self._model = model
+        self._msgspec = msgspec
         if not isinstance(model, type) or not (dataclasses.is_dataclass(model) or _is_pydantic(model)):
             raise BadInput(f"the model must be a dataclass or a pydantic model, not {model!r:.80}")
 
@@ -60,7 +62,12 @@ class Codec(Generic[M]):
 
     def updater(self, key: str, function: Callable[[M | None], M]) -> Callable[[Any], Any]:
         """The function of an `update`, on plain values."""
-        return lambda plain: self.encode(key, function(None if plain is None else self.decode(key, plain)))
+
+        def update(plain: Any) -> Any:
+            old = None if plain is None else self.decode(key, plain)
+            return self.encode(key, call_plain(function, old))
+
+        return update
 
     def _convert(self, plain: Any) -> M:
         return self._msgspec.convert(plain, self._model, builtin_types=_BINARY, dec_hook=_load)

@@ -30,6 +30,8 @@ class _Miss(Enum):
 
 
 MISS: Final = _Miss.MISS
+Cached = Version | Literal[_Miss.MISS]
+"""A version, or MISS if only the node can tell."""
 
 
 class Page(Protocol):
@@ -44,28 +46,30 @@ class RowCache:
     """`receive` returns the page of the current node process, or None. It must not wait."""
 
     def __init__(self, receive: Callable[[], Page | None], bytes_max: int) -> None:
-        self._receive, self._bytes_max = receive, bytes_max
+        self._receive = receive
+        self._bytes_max = bytes_max
         self._receiving = Mutex()
         self._rows: _RowsOfPage | None = None
         self._misses = 0
 
-    def find(self, table: str, key: str, stale: bool) -> Version | Literal[_Miss.MISS]:
+    def find(self, table: str, key: str, stale: bool) -> Cached:
         """What the node would return now, if this process has it."""
         if (rows := self._rows) is None:
             return MISS
         entry = recent = rows.recent.get(address := f"{table}{SEPARATOR}{key}")
         if entry is None and (entry := rows.older.get(address)) is None:
             return MISS
+        packed, revision, time_ns, slot, stamp = entry
         page = rows.page
         state = page.words[STATE]
-        if state + page.words[entry[3]] != entry[4] or not (stale or state % 2):
+        if state + page.words[slot] != stamp or not (stale or state % 2):
             return MISS
         if not page.is_connected():
             self._misses = -1  # the next one polls too
             return MISS
         if recent is None:
             rows.add(address, entry)
-        return None if entry[0] is None else entry[:3]
+        return None if packed is None else (packed, revision, time_ns)
 
     def expect(self, table: str, key: str, stale: bool) -> Callable[[Version], Version]:
         """Call it before the request for a row is sent. Pass the response through the result, to keep it."""
@@ -76,7 +80,8 @@ class RowCache:
         return partial(rows.keep, address, slot, state + rows.page.words[slot])
 
     def _current(self) -> _RowsOfPage | None:
-        rows, self._misses = self._rows, (self._misses + 1) % _MISSES_PER_POLL
+        rows = self._rows
+        self._misses = (self._misses + 1) % _MISSES_PER_POLL
         if rows is not None and (self._misses or rows.page.is_connected()):
             return rows
         if self._receiving.acquire(False):
@@ -97,7 +102,8 @@ class _RowsOfPage:
         self.page = page
         self.recent: dict[str, _Entry] = {}
         self.older: dict[str, _Entry] = {}
-        self._bytes, self._bytes_max = 0, bytes_max
+        self._bytes = 0
+        self._bytes_max = bytes_max
 
     def keep(self, address: str, slot: int, stamp: int, version: Version) -> Version:
         packed, revision, time_ns = version or (None, 0, 0)
@@ -110,12 +116,15 @@ class _RowsOfPage:
         replaced = self.recent.get(address)
         self._bytes += size - (_size(address, replaced) if replaced else 0)
         if self._bytes > self._bytes_max:
-            self.older, self.recent, self._bytes = self.recent, {}, size
+            self.older = self.recent
+            self.recent = {}
+            self._bytes = size
         self.recent[address] = entry
 
 
 def _size(address: str, entry: _Entry) -> int:
-    return _ENTRY_BYTES + getsizeof(address) + len(entry[0] or b"")
+    packed, *_ = entry
+    return _ENTRY_BYTES + getsizeof(address) + len(packed or b"")
 
 
 def _unchanged(version: Version) -> Version:

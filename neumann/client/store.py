@@ -1,20 +1,23 @@
-"""`Store`: the common interface of `neumann.open` and `neumann.connect`."""
+"""`Store`: the API of `neumann.open` and `neumann.connect`. Its methods call a transport or a component."""
 
 from __future__ import annotations
 
-import asyncio
-from abc import abstractmethod
-from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager, suppress
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from neumann.client import arguments
-from neumann.client.arguments import seconds, text
-from neumann.client.locks import Held, hold
-from neumann.client.queue import Queues
-from neumann.client.rows import keeping
-from neumann.client.transaction import Transactional
-from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
+from neumann.client import arguments, leading, locks, protection, reads, transaction, watch, writes
+from neumann.client.arguments import text
+from neumann.client.held import Held
+from neumann.client.lifetime import keeping
+from neumann.client.models import M
+from neumann.client.queue import Queue
+from neumann.client.rows import Operation, Put, Row, condition, row_of
+from neumann.client.tables import Table
+from neumann.client.transaction import Transaction
+from neumann.client.transport import Transport
+from neumann.client.watch import Change
+from neumann.format import command
 from neumann.format.status import Status
 from neumann.query.statement import Params, QueryResult
 
@@ -23,30 +26,547 @@ if TYPE_CHECKING:
     from neumann.env.owner import PathLike
     from neumann.progress import Progress
 
-_RETRY_S = 0.05
+T = TypeVar("T")
 
 
-class Store(Transactional, Queues):
-    """Rows, transactions, queues, watches and locks. Methods raise the classes of `neumann.errors`."""
+class Store:
+    """Rows, transactions, queues, watches and locks. `neumann.open` and `neumann.connect` return one.
 
-    _key_file = ""
-    """The configured `encryption_key_file`."""
+    Methods raise the classes of `neumann.errors`. Any of them can raise BadInput for an invalid argument,
+    and Unavailable if the store is closed or does not respond within `timeout_s`.
+    The attribute `transport` is internal."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
 
     async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
         with keeping(raised):
             await self.close()
 
+    async def ready(self, wait_s: float = 30.0) -> None:
+        """Wait until the store serves linearizable reads.
+
+        A store with `peers` also waits until its writes are replicated to a majority.
+
+        Args:
+            wait_s: How many seconds to wait.
+
+        Raises:
+            Unavailable: The store is not ready after `wait_s`, or is closed.
+        """
+        await reads.wait_ready(self.transport, wait_s)
+
+    async def close(self) -> None:
+        """Close the store. Every acknowledged write is already on disk. A second call does nothing.
+
+        Calls in progress raise Unavailable, or OutcomeUnknown for a write in flight. Locks and jobs are no
+        longer renewed, and their `is_lost` turns true. A client of `connect` closes for the current event
+        loop, and a new call connects it again.
+
+        Raises:
+            Unavailable: This was the last user of a protected store without peers, and the repository lacks
+                some writes. The store is closed nevertheless.
+            StorageFailed: The data directory was deleted or replaced.
+        """
+        await self.transport.close()
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    async def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
+        """Read one row.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            if row := await db.get("cities", "berlin"):
+                print(row.value, row.revision)
+            ```
+        """
+        table = text("table", table)
+        key = text("key", key)
+        return row_of(table, key, await self.transport.read(table, key, bool(stale)))
+
+    async def get_many(self, table: str, keys: Iterable[str], *, stale: bool = False) -> list[Row | None]:
+        """Read several rows concurrently. For a consistent view of them, use `transact`.
+
+        Args:
+            table: The name of the table.
+            keys: The keys of the rows.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await reads.get_many(self.transport, table, keys, bool(stale))
+
+    async def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> AsyncIterator[Row]:
+        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        Args:
+            table: The name of the table.
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            async for row in db.scan("cities", prefix="b", limit=10):
+                print(row.key, row.value)
+            ```
+        """
+        scan = reads.Scan(
+            self.transport,
+            table,
+            start=start,
+            stop=stop,
+            prefix=prefix,
+            after=after,
+            limit=limit,
+            reverse=reverse,
+            stale=stale,
+            lifetime=self.transport.lifetime(),
+        )
+        while not scan.is_done:
+            for row in await scan.next_page():
+                yield row
+
+    async def tables(self, *, stale: bool = False) -> list[str]:
+        """List the tables that hold at least one row.
+
+        Args:
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            Their names, in sorted order.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return list(await self.transport.request("tables", (bool(stale),)))
+
+    async def query(
+        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
+    ) -> QueryResult:
+        """Run one read-only SQL statement on a consistent view of all tables.
+
+        Args:
+            sql: A statement in SQLite's dialect.
+            params: The values for `?` in order, or a mapping for `:name`.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+            rows_max: A limit on the number of rows in the result.
+
+        Returns:
+            The columns, the rows, and the index of the view.
+
+        Raises:
+            BadInput: The statement is invalid, or exceeds a limit.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            result = await db.query("SELECT key FROM cities WHERE population > ?", [1_000_000])
+            ```
+        """
+        sql = text("sql", sql)
+        params = arguments.sql_params(params)
+        rows_max = arguments.count("rows_max", rows_max)
+        columns, rows, index, *_ = await self.transport.request("query", (sql, params, bool(stale), rows_max))
+        return QueryResult(list(columns), list(rows), index)
+
+    async def index(self) -> int:
+        """Get the index of the newest committed entry.
+
+        Returns:
+            An index to pass to `watch` as `since`. Get it before you read the rows.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await watch.newest_index(self.transport)
+
+    def watch(
+        self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
+    ) -> AsyncGenerator[Change]:
+        """Follow each put and delete in a table, once and in commit order.
+
+        Without `since`, the watch includes every write that this store makes after the call.
+
+        Args:
+            table: The name of the table.
+            prefix: Include only the keys that start with it.
+            since: Resume after this index, such as the `since` of the last change.
+            with_rows: Start with all current rows, and list them again instead of raising Compacted.
+
+        Returns:
+            An iterator that waits for the next change.
+
+        Raises:
+            Compacted: The changes after `since` are no longer kept.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            async for change in db.watch("settings", with_rows=True):
+                print(change.key, change.value)
+            ```
+        """
+        return watch.Watch(self.transport, table, prefix, since, with_rows).changes()
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    async def put(
+        self,
+        table: str,
+        key: str,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        expires_in: float | None = None,
+    ) -> int:
+        """Write a row. It is durable when this returns.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            if_absent: Write only if there is no such row.
+            if_revision: Proceed only if the row has this revision.
+            expires_in: Delete the row after this many seconds, unless it is written again first.
+
+        Returns:
+            The row's new revision.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The key or the value exceeds its limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            await db.put("sessions", token, {"user": "ann"}, expires_in=3600)
+            ```
+        """
+        if expires_in is not None:
+            return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
+        wanted = condition(if_absent, if_revision)
+        plain = command.put(table, key, command.pack_value(value), wanted)
+        if wanted is None:  # One coroutine less speeds up thousands of concurrent puts.
+            return await self.transport.commit(plain)
+        return await writes.commit(self.transport, plain)
+
+    async def delete(self, table: str, key: str, *, if_revision: int | None = None) -> int:
+        """Delete a row. It is not an error if there is none.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            if_revision: Proceed only if the row has this revision.
+
+        Returns:
+            The index of the delete.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return await writes.commit(self.transport, command.delete(table, key, condition(False, if_revision)))
+
+    async def batch(self, operations: Iterable[Operation]) -> int:
+        """Apply several operations atomically. Their conditions refer to the state before the batch.
+
+        Args:
+            operations: Instances of `Put`, `Delete`, `Check` and `Extend`.
+
+        Returns:
+            The index of the batch, which is the revision of each row that it wrote.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The batch exceeds a limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            await db.batch([Put("done", "42", True, if_absent=True), Delete("open", "42")])
+            ```
+        """
+        return await writes.batch(self.transport, operations)
+
+    async def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
+        """Replace a row's value with `function(value)`.
+
+        The function runs again after a concurrent change, so no update is lost. If it raises, nothing is
+        written.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            BadInput: The function is async, or returned None.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            await db.update("carts", "ann", lambda items: [*(items or []), "tea"])
+            ```
+        """
+        return await writes.Update(self.transport, table, key, keep_expiry).run(function)
+
+    async def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Add to a counter, which starts at 0.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            by: The amount, which may be negative.
+            expires_in: The lifetime in seconds of a new counter. An existing one keeps its expiry.
+
+        Returns:
+            The counter's new value.
+
+        Raises:
+            BadInput: The row's value is not an integer.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        update = writes.Update(self.transport, table, key, keep_expiry=True, expires_in=expires_in)
+        return await update.run(update.adding(by))
+
+    async def delete_all(
+        self, table: str, *, prefix: str = "", progress: Callable[[int], None] | None = None
+    ) -> int:
+        """Delete the rows of a table, in batches.
+
+        Rows that are written concurrently may remain. After an error, call it again to delete the rest.
+
+        Args:
+            table: The name of the table.
+            prefix: Include only the keys that start with it.
+            progress: Gets the running total after each batch.
+
+        Returns:
+            The number of deleted rows.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+            OutcomeUnknown: The last batch may or may not have taken effect.
+        """
+        arguments.check_callback("progress", progress)
+        deletion = writes.Deletion(self.transport, table, prefix)
+        while not deletion.is_done:
+            if await deletion.delete_page() and progress is not None:
+                progress(deletion.count)
+        return deletion.count
+
+    async def transact(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        held: Held | None = None,
+        timeout_s: float | None = None,
+    ) -> T:
+        """Run `function(tx)` as one strictly serializable transaction.
+
+        After a conflict the function runs again, so it should have no side effects. If it raises, nothing is
+        written.
+
+        Args:
+            function: An async function that reads and writes through `tx`.
+            held: A lock that must still be held at the commit.
+            timeout_s: How many seconds to retry conflicts. The default is the store's timeout.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            LockLost: The lock `held`, or the lease of a completed job, was lost. Nothing was written.
+            Unavailable: Conflicts lasted for `timeout_s`, or the store is unavailable. Nothing was written.
+            OutcomeUnknown: The commit may or may not have taken effect.
+
+        Example:
+            ```python
+            async def archive(tx):
+                if row := await tx.get("open", "42"):
+                    tx.put("done", "42", row.value)
+                    tx.delete("open", "42")
+
+            await db.transact(archive)
+            ```
+        """
+        return await transaction.transact(self.transport, function, held, timeout_s)
+
+    # --- typed tables, queues and locks ----------------------------------------------------------
+
+    def table(self, name: str, model: type[M]) -> Table[M]:
+        """Use a table with values of a model. Its rows are stored as plain maps.
+
+        Args:
+            name: The name of the table.
+            model: A dataclass or a pydantic model.
+
+        Returns:
+            The typed table.
+
+        Raises:
+            BadInput: The model is of another kind.
+
+        Example:
+            ```python
+            await db.table("users", User).put("ann", User(name="Ann"))
+            ```
+        """
+        return Table(self, name, model)
+
+    def queue(self, name: str) -> Queue:
+        """Use a job queue. It needs no setup.
+
+        Args:
+            name: The name of the queue.
+
+        Returns:
+            The queue.
+
+        Raises:
+            BadInput: The name is empty, or longer than 255 bytes.
+        """
+        return Queue(self.transport, name)
+
     def lock(
         self, name: str, *, ttl: float = 10.0, wait_s: float | None = None
     ) -> AbstractAsyncContextManager[Held]:
-        """A cluster-wide lock: `async with db.lock("nightly") as held:`.
+        """Hold a cluster-wide lock for a block. Waiters are served in order of arrival.
 
-        Waiters are served in order of arrival. After `wait_s` seconds the wait raises LockTimeout; 0 tries
-        once. If the holder dies, the lock expires after `ttl` seconds.
+        A block that ends without an error held the lock throughout. If the lock is lost, or another task
+        closes the store, the block is cancelled and raises LockLost.
 
-        A block that ends without an error held the lock throughout. If the lock is lost, the block is
-        cancelled and raises LockLost."""
-        return hold(self, name, ttl, wait_s)
+        Args:
+            name: The name of the lock.
+            ttl: The lock expires this many seconds after its holder has died. At least 1.
+            wait_s: How many seconds to wait. 0 tries once, and None has no limit.
+
+        Returns:
+            A context manager that gives the block a `Held`.
+
+        Raises:
+            LockTimeout: The lock was not acquired within `wait_s`.
+            LockLost: The lock was lost during the block.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            async with db.lock("nightly") as held:
+                await db.batch([held.check, Put("reports", "today", report)])
+            ```
+        """
+        return locks.hold(self.transport, name, ttl, wait_s)
+
+    async def lead(self, name: str, function: Callable[[Held], Awaitable[T]], *, ttl: float = 10.0) -> T:
+        """Wait for a lock, and run `function(held)` with it. Call this in every instance.
+
+        If the lock is lost, the function is cancelled. After that, or after an outage of the store, this
+        instance waits for its next turn. The function's result, or any other exception, ends the call.
+
+        Args:
+            name: The name of the lock.
+            function: An async function that does the leader's work.
+            ttl: The lock expires this many seconds after its holder has died. At least 1.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            Unavailable: The store was closed.
+        """
+        return await leading.lead(self.transport, name, function, ttl)
+
+    # --- operations ------------------------------------------------------------------------------
+
+    async def status(self) -> Status:
+        """Report the health of the store. This also works while there is no leader.
+
+        Returns:
+            The verdict with its cause and remedy, the leader, the members and the state of protection.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return Status(await self.transport.request("status", ()))
+
+    async def snapshot(self) -> dict[str, Any]:
+        """Take a snapshot, and publish it on a majority of the nodes.
+
+        Returns:
+            A description of the snapshot, which includes its `index`.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+            OutcomeUnknown: The snapshot may still be completed.
+        """
+        inputs = {"timeout_s": self.transport.context.timeout_s}
+        return dict(await self.transport.request("admin.snapshot", (inputs,)))
+
+    async def restore_point(self, name: str) -> dict[str, Any]:
+        """Create a named restore point, as a target for point-in-time recovery.
+
+        Args:
+            name: The name by which a restore refers to it.
+
+        Returns:
+            A description of the restore point, which includes its `index`.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        inputs = {"name": text("name", name)}
+        return dict(await self.transport.request("admin.restore_point", (inputs,)))
 
     async def backup(
         self,
@@ -56,82 +576,49 @@ class Store(Transactional, Queues):
         encryption_key_file: PathLike | None = None,
         progress: Progress | None = None,
     ) -> BackupResult:
-        """Back up the current state to an existing directory, to `host:path` or to `s3://bucket/prefix`.
+        """Back up the current state while writes continue. `neumann.Repository` restores it.
 
-        Writes continue. Only table files that the repository lacks are copied. `progress` is called from
-        another thread with (bytes copied, bytes to copy). See `neumann.Repository` for restores.
-        `encryption_key_file` defaults to the one that `neumann.open` was given; "" means no encryption."""
-        from neumann.client.backup import back_up  # a store that takes no backup starts faster
+        Only the table files that the repository lacks are copied.
 
-        key_file = (self._key_file or None) if encryption_key_file is None else encryption_key_file
-        return await back_up(self._operation, repository, text("name", name), key_file, progress)
+        Args:
+            repository: An existing directory, `host:path` or `s3://bucket/prefix`.
+            name: A name for the backup.
+            encryption_key_file: The default is the one that `open` was given. "" means no encryption.
+            progress: Gets the bytes copied and the bytes to copy, in another thread.
+
+        Returns:
+            A description of the new backup.
+
+        Raises:
+            NotFound: The repository's directory does not exist.
+            WrongKey: The encryption key is missing, or does not match the repository.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        from neumann.client.backup import back_up  # A store that takes no backup starts faster.
+
+        arguments.check_callback("progress", progress)
+        if encryption_key_file is None:
+            encryption_key_file = self.transport.context.encryption_key_file or None
+        lifetime = self.transport.lifetime()
+
+        async def operation(name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
+            lifetime.check()
+            return dict(await self.transport.request(f"op.{name}", (dict(inputs),)))
+
+        with lifetime.waiting():
+            return await back_up(operation, repository, text("name", name), encryption_key_file, progress)
 
     async def wait_protected(self, timeout_s: float = 60.0) -> None:
-        """Wait until every write that was acknowledged before this call, to any client, is in the repository
-        of `protect`, or has been archived by `archive_command`. With `protect`, a restore of `latest` has
-        them then.
+        """Wait until all acknowledged writes, of any client, have left the machine.
 
-        Raises Unavailable with the cause after `timeout_s`; the upload continues. Raises RefusedByState if
-        nothing protects the store, or if its node is older than release 0.4.0."""
-        inputs: dict[str, object] = {}
-        problem = "the leader has not confirmed the upload"
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds("timeout_s", timeout_s)):
-                while True:
-                    try:
-                        reply = await self._operation("wait_protected", inputs)
-                    except (Unavailable, OutcomeUnknown) as error:
-                        if not inputs and isinstance(error, Unavailable):
-                            raise  # as any call does, for example on a closed store
-                        problem = error.message
-                        await asyncio.sleep(_RETRY_S)
-                        continue
-                    except (BadInput, Forbidden) as error:
-                        if isinstance(error, Forbidden) and "role" in error.detail:
-                            raise  # earlier releases send no detail
-                        raise RefusedByState(
-                            f"the node is too old for wait_protected: {error.message}",
-                            remedy="upgrade every node to release 0.4.0 or later",
-                        ) from error
-                    if not reply["problem"]:
-                        return
-                    inputs, problem = {"index": reply["index"]}, reply["problem"]
-        raise Unavailable(
-            f"the writes are not known to be in the repository after {timeout_s:g} s: {problem}",
-            remedy="the upload continues: wait again, or see the problems in status()",
-        )
+        With `protect`, a restore of `latest` then has every write that was acknowledged before this call.
+        With `archive_command`, those writes have been archived.
 
-    @abstractmethod
-    async def tables(self, *, stale: bool = False) -> list[str]:
-        """Names of the tables that hold a row."""
+        Args:
+            timeout_s: How many seconds to wait.
 
-    async def query(
-        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
-    ) -> QueryResult:
-        """Run one SQL statement on a consistent view of all tables; returns columns, rows and the index."""
-        rows_max = arguments.count("rows_max", rows_max)
-        return await self._query(text("sql", sql), arguments.sql_params(params), bool(stale), rows_max)
-
-    @abstractmethod
-    async def _query(self, sql: str, params: Params, stale: bool, rows_max: int | None) -> QueryResult:
-        """Run a statement whose arguments have been checked."""
-
-    @abstractmethod
-    async def snapshot(self) -> dict[str, Any]:
-        """Take a snapshot, and publish it on a majority."""
-
-    @abstractmethod
-    async def restore_point(self, name: str) -> dict[str, Any]:
-        """Create a named restore point, as a target for point-in-time recovery."""
-
-    @abstractmethod
-    async def status(self) -> Status:
-        """The verdict with its cause and remedy, the leader, the members and the state of protection."""
-
-    @abstractmethod
-    async def close(self) -> None:
-        """Close the store."""
-
-    @abstractmethod
-    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
-        """Run an operation of node/admin.py that may safely be repeated."""
+        Raises:
+            Unavailable: The time is up. The message has the cause, and the upload continues.
+            RefusedByState: Nothing protects the store, or its node is older than release 0.4.0.
+        """
+        await protection.wait_protected(self.transport, timeout_s)

@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Generic
 
 from neumann.client.models import Codec, M, TypedRow
-from neumann.client.rows import Rows
-
-
-class Tables(Rows):
-    """Rows that can be read and written as instances of a model."""
-
-    def table(self, name: str, model: type[M]) -> Table[M]:
-        """The table with values of a dataclass or a pydantic model. Its rows are stored as plain maps."""
-        return Table(self, name, model)
 
 
 class Table(Generic[M]):
@@ -22,16 +13,42 @@ class Table(Generic[M]):
 
     Its methods are those of `Store`. A row or a value that does not fit the model raises ModelMismatch."""
 
-    def __init__(self, store: Rows, name: str, model: type[M]) -> None:
-        self._store, self._codec = store, Codec(name, model)
+    def __init__(self, store: Any, name: str, model: type[M]) -> None:
+        # `store` is a Store. Naming its type would be an import cycle.
+        self._store = store
+        self._codec = Codec(name, model)
         self.name = self._codec.table
 
     async def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
-        """The row, or None."""
+        """Read one row.
+
+        Args:
+            key: The key of the row.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
         return self._codec.optional_row(await self._store.get(self.name, key, stale=stale))
 
     async def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
-        """The row or None for each key, in their order."""
+        """Read several rows concurrently. For a consistent view of them, use `transact`.
+
+        Args:
+            keys: The keys of the rows.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
         return list(map(self._codec.optional_row, await self._store.get_many(self.name, keys, stale=stale)))
 
     async def put(
@@ -43,18 +60,68 @@ class Table(Generic[M]):
         if_revision: int | None = None,
         expires_in: float | None = None,
     ) -> int:
-        """Write a row; returns its revision."""
+        """Write a row. It is durable when this returns.
+
+        Args:
+            key: The key of the row.
+            value: An instance of the model.
+            if_absent: Write only if there is no such row.
+            if_revision: Proceed only if the row has this revision.
+            expires_in: Delete the row after this many seconds, unless it is written again first.
+
+        Returns:
+            The row's new revision.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The key or the value exceeds its limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
         plain = self._codec.encode(key, value)
-        return await self._store.put(
+        revision: int = await self._store.put(
             self.name, key, plain, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
         )
+        return revision
 
     async def delete(self, key: str, *, if_revision: int | None = None) -> int:
-        """Remove a row; returns the index of the delete."""
-        return await self._store.delete(self.name, key, if_revision=if_revision)
+        """Delete a row. It is not an error if there is none.
+
+        Args:
+            key: The key of the row.
+            if_revision: Proceed only if the row has this revision.
+
+        Returns:
+            The index of the delete.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return int(await self._store.delete(self.name, key, if_revision=if_revision))
 
     async def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
-        """Replace a row's value with `function(value)`, and return the new value."""
+        """Replace a row's value with `function(value)`.
+
+        The function runs again after a concurrent change, so no update is lost. If it raises, nothing is
+        written.
+
+        Args:
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            BadInput: The function is async.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
         updater = self._codec.updater(key, function)
         return self._codec.decode(
             key, await self._store.update(self.name, key, updater, keep_expiry=keep_expiry)
@@ -71,7 +138,24 @@ class Table(Generic[M]):
         reverse: bool = False,
         stale: bool = False,
     ) -> AsyncIterator[TypedRow[M]]:
-        """Rows in key order."""
+        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        Args:
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
         async for row in self._store.scan(
             self.name,
             start=start,
@@ -83,63 +167,3 @@ class Table(Generic[M]):
             stale=stale,
         ):
             yield self._codec.row(row)
-
-
-class SyncTable(Generic[M]):
-    """A `Table` without `await`, from a store of `neumann.sync`."""
-
-    def __init__(self, store: Any, name: str, model: type[M]) -> None:
-        self._store, self._codec = store, Codec(name, model)
-        self.name = self._codec.table
-
-    def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
-        return self._codec.optional_row(self._store.get(self.name, key, stale=stale))
-
-    def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
-        return list(map(self._codec.optional_row, self._store.get_many(self.name, keys, stale=stale)))
-
-    def put(
-        self,
-        key: str,
-        value: M,
-        *,
-        if_absent: bool = False,
-        if_revision: int | None = None,
-        expires_in: float | None = None,
-    ) -> int:
-        plain = self._codec.encode(key, value)
-        return int(
-            self._store.put(
-                self.name, key, plain, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
-            )
-        )
-
-    def delete(self, key: str, *, if_revision: int | None = None) -> int:
-        return int(self._store.delete(self.name, key, if_revision=if_revision))
-
-    def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
-        updater = self._codec.updater(key, function)
-        return self._codec.decode(key, self._store.update(self.name, key, updater, keep_expiry=keep_expiry))
-
-    def scan(
-        self,
-        *,
-        start: str = "",
-        stop: str = "",
-        prefix: str = "",
-        after: str = "",
-        limit: int | None = None,
-        reverse: bool = False,
-        stale: bool = False,
-    ) -> Iterator[TypedRow[M]]:
-        rows = self._store.scan(
-            self.name,
-            start=start,
-            stop=stop,
-            prefix=prefix,
-            after=after,
-            limit=limit,
-            reverse=reverse,
-            stale=stale,
-        )
-        return map(self._codec.row, rows)

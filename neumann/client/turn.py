@@ -28,5 +28,7 @@ class Turn:
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if type(error) is Unavailable:  # its subclasses are raised without a wait
-            self._failed, self._message, self._remedy = self._count, error.message, error.remedy
+            self._failed = self._count
+            self._message = error.message
+            self._remedy = error.remedy
         self._lock.release()

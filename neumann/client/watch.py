@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from abc import abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
 from typing import Any, NamedTuple
 
-from neumann.client import arguments
-from neumann.client.background import Background
-from neumann.client.leading import Leading
+from neumann.client import arguments, reads
+from neumann.client.context import POLL_S
+from neumann.client.lifetime import Lifetime, store_closed
+from neumann.client.transport import Transport
 from neumann.errors import Compacted
 from neumann.format import command
-
-WATCH_S = 5.0
-"""The longest time for which one request waits at a node for a change."""
 
 
 class Change(NamedTuple):
@@ -34,127 +30,136 @@ class Change(NamedTuple):
     since: int
 
 
-class _Start:
-    """The index at which a new watch starts. `watch` cannot await it, so the store's next writes do."""
+class PackedChange(NamedTuple):
+    """A change as the node sends it. `packed` is None for a delete."""
 
-    def __init__(self, store: Watchable) -> None:
-        self._store = store
-        self._index: int | None = None
+    key: str
+    packed: bytes | None
+    revision: int
+    time_ns: int
+
+
+async def read_changes(
+    transport: Transport, table: str, prefix: str, since: int | None, wait_s: float
+) -> tuple[list[PackedChange], int]:
+    """Return the changes after an index, and the index up to which they are complete.
+
+    This waits at most `wait_s` for a change. Without `since`, it returns only the current index."""
+    wait_s = min(wait_s, transport.context.poll_s)
+    changes, through = await transport.request("watch", (table, prefix, since, wait_s), wait_s)
+    return [PackedChange(*change) for change in changes], through
+
+
+async def newest_index(transport: Transport) -> int:
+    """Return the index of the newest committed entry."""
+    _, index = await read_changes(transport, "rows", "", None, 0.0)
+    return index
+
+
+class Watch:
+    """One watch. `Store.watch` cannot await the index at which it starts, so the store's next writes do."""
+
+    def __init__(
+        self, transport: Transport, table: str, prefix: str, since: int | None, with_rows: bool
+    ) -> None:
+        self._transport = transport
+        self._table = arguments.text("table", table)
+        self._prefix = arguments.text("prefix", prefix)
+        self._start = arguments.count("since", since)
+        self._is_resumed = since is not None
+        self._with_rows = with_rows
+        self._shown: dict[str, int] = {}  # With `with_rows`, the revision of each row that the caller has.
         self._requests: dict[asyncio.AbstractEventLoop, asyncio.Task[int]] = {}
-        store._starting_watches.append(self)
+        self._lifetime: Lifetime | None = None
+        if since is None:
+            transport.context.starting_watches.append(self.started)
+        with suppress(RuntimeError):  # No event loop runs yet.
+            self._lifetime = transport.lifetime()
+            if since is None:
+                self._request_start()
 
-    def request(self, loop: asyncio.AbstractEventLoop) -> asyncio.Task[int]:
-        """The request in flight in this event loop, or a new one."""
-        if loop not in self._requests or self._requests[loop].done():
-            self._requests[loop] = self._store._background.spawn(self._fetch())
-        return self._requests[loop]
+    async def started(self) -> int:
+        """Wait for the index at which the watch starts. After an error, the next call tries again."""
+        if self._start is not None:
+            return self._start
+        request = self._request_start()
+        await asyncio.wait([request])  # A cancellation leaves it running for the other callers.
+        if request.cancelled():
+            raise store_closed()
+        return request.result()
 
-    async def index(self) -> int:
-        """Wait for the index. After an error, the next call tries again."""
-        if self._index is not None:
-            return self._index
-        return await asyncio.shield(self.request(asyncio.get_running_loop()))
-
-    async def _fetch(self) -> int:
-        index = await self._store.index()
-        if self._index is None:
-            self._index = index
-            with suppress(ValueError):  # another thread was as fast
-                self._store._starting_watches.remove(self)
-        return self._index
-
-
-class Watchable(Leading):
-    """Rows that can be watched. A subclass awaits `_background.drain()` before it closes."""
-
-    @cached_property
-    def _background(self) -> Background:
-        return Background()
-
-    async def _await_watches(self) -> None:
-        for start in self._starting_watches.copy():
-            await start.index()
-
-    async def index(self) -> int:
-        """The index of the newest committed entry. Take it before you read rows, and watch from there."""
-        return (await self._changes("rows", "", None, 0.0))[1]
-
-    def watch(
-        self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
-    ) -> AsyncGenerator[Change]:
-        """Each put and delete in a table, once and in commit order.
-
-        Without `since`, the watch includes every write that this store makes after the call. With it, the
-        watch resumes after that index, and raises Compacted if those changes are no longer kept. `with_rows`
-        starts with all current rows, and lists them again instead of raising Compacted."""
-        table, prefix = arguments.text("table", table), arguments.text("prefix", prefix)
-        if (since := arguments.count("since", since)) is not None:
-            return self._follow(table, prefix, since, with_rows)
-        start = _Start(self)
-        with suppress(RuntimeError):  # no event loop runs yet
-            start.request(asyncio.get_running_loop())
-        return self._follow(table, prefix, start, with_rows)
-
-    async def _follow(
-        self, table: str, prefix: str, start: int | _Start, with_rows: bool
-    ) -> AsyncGenerator[Change]:
-        shown: dict[str, int] = {}
-        through = await start.index() if isinstance(start, _Start) else start
-        must_list = with_rows and isinstance(start, _Start)
+    async def changes(self) -> AsyncGenerator[Change]:
+        """Yield the changes until the store is closed."""
+        lifetime = self._lifetime or self._transport.lifetime()
+        with lifetime.waiting():
+            through = await self.started()
+        must_list = self._with_rows and not self._is_resumed
         while True:
             if must_list:
                 must_list = False
-                async for change in self._listed(table, prefix, shown, through):
+                async for change in self._listed(through, lifetime):
                     yield change
             try:
-                changes, reached = await self._changes(table, prefix, through, WATCH_S)
+                with lifetime.waiting():
+                    page, through = await read_changes(
+                        self._transport, self._table, self._prefix, through, POLL_S
+                    )
             except Compacted:
-                if not with_rows:
+                if not self._with_rows:
                     raise
-                through, must_list = await self.index(), True
+                through = await newest_index(self._transport)
+                must_list = True
                 continue
-            for position, (key, packed, revision, time_ns) in enumerate(changes, 1):
-                if with_rows and revision <= shown.get(key, 0):
-                    continue
-                is_last = position == len(changes) or changes[position][2] > revision
-                since = revision if is_last else revision - 1
-                if with_rows and packed is None:
-                    shown.pop(key, None)
-                elif with_rows:
-                    shown[key] = revision
-                value = None if packed is None else command.unpack_value(packed)
-                yield Change(table, key, value, revision, time_ns, packed is None, since)
-            through = reached
+            for change in self._decoded(page):
+                lifetime.check()
+                yield change
 
-    async def _listed(
-        self, table: str, prefix: str, shown: dict[str, int], index: int
-    ) -> AsyncIterator[Change]:
-        """The current rows as changes: puts for those that differ from `shown`, deletes for those that are
-        gone. Only the last one has `index` as `since`, because an incomplete listing cannot be resumed."""
-        gone, last = dict(shown), None
-        async for row in self.scan(table, prefix=prefix):
+    def _request_start(self) -> asyncio.Task[int]:
+        """Return the request that is in flight in this event loop, or a new one."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._requests or self._requests[loop].done():
+            self._requests[loop] = self._transport.context.background.spawn(self._fetch_start())
+        return self._requests[loop]
+
+    async def _fetch_start(self) -> int:
+        index = await newest_index(self._transport)
+        if self._start is None:
+            self._start = index
+            with suppress(ValueError):  # Another thread was as fast.
+                self._transport.context.starting_watches.remove(self.started)
+        return self._start
+
+    def _decoded(self, page: Sequence[PackedChange]) -> Iterator[Change]:
+        for following, (key, packed, revision, time_ns) in enumerate(page, 1):
+            if self._with_rows:
+                if revision <= self._shown.get(key, 0):
+                    continue
+                if packed is None:
+                    self._shown.pop(key, None)
+                else:
+                    self._shown[key] = revision
+            ends_batch = following == len(page) or page[following].revision > revision
+            since = revision if ends_batch else revision - 1
+            value = None if packed is None else command.unpack_value(packed)
+            yield Change(self._table, key, value, revision, time_ns, packed is None, since)
+
+    async def _listed(self, index: int, lifetime: Lifetime) -> AsyncIterator[Change]:
+        """Yield a put for each current row that the caller lacks, and a delete for each that is gone.
+
+        Only the last change has `index` as `since`, because an incomplete listing cannot be resumed."""
+        gone = dict(self._shown)
+        last = None
+        async for row in reads.Scan(self._transport, self._table, prefix=self._prefix, lifetime=lifetime):
             gone.pop(row.key, None)
-            if shown.get(row.key) != row.revision:
-                shown[row.key] = row.revision
+            if self._shown.get(row.key) != row.revision:
+                self._shown[row.key] = row.revision
                 if last is not None:
                     yield last
                 last = Change(*row, is_delete=False, since=0)
         for key in gone:
-            del shown[key]
+            del self._shown[key]
             if last is not None:
                 yield last
-            last = Change(table, key, None, index, 0, is_delete=True, since=0)
+            last = Change(self._table, key, None, index, 0, is_delete=True, since=0)
         if last is not None:
             yield last._replace(since=index)
-
-    @abstractmethod
-    async def _changes(
-        self, table: str, prefix: str, since: int | None, wait_s: float
-    ) -> tuple[Sequence[Any], int]:
-        """The changes after an index, each (key, packed value or None, revision, time_ns), and the index up
-        to which they are complete. Waits at most `wait_s` for one. Without `since`, only the current
-        index."""
-
-    @abstractmethod
-    async def _commit_urgently(self, plain: command.Command) -> int:
-        """Send an idempotent command once, ahead of this store's other writes. Returns its index."""

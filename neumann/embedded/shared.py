@@ -7,15 +7,18 @@ import contextlib
 import hashlib
 import os
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from typing import Any, Self
 
 from neumann import __version__
-from neumann.client import Client, arguments
-from neumann.client.contact import Contact
-from neumann.client.link import Link
-from neumann.client.row_cache import MISS, NO_CACHE, RowCache
-from neumann.client.rows import READY_ROW, WAIT_S
+from neumann.client import Client, Store, arguments
+from neumann.client.lifetime import Lifetime
+from neumann.client.reads import READY_ROW, wait_ready
+from neumann.client.row_cache import MISS, NO_CACHE, Cached, RowCache, Version
+from neumann.client.rpc.contact import Contact
+from neumann.client.rpc.link import Link
+from neumann.client.rpc.transport import RpcTransport
+from neumann.client.transport import Scanned
 from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
 from neumann.embedded.options import NODE_ID, Options, not_open
 from neumann.env import local
@@ -39,46 +42,80 @@ _CREDENTIAL_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_C
 class SharedStore(Client):
     """A Store that works in any process, thread and event loop, also after a fork. Made by `neumann.open`."""
 
+    transport: SharedTransport
+
+    def __init__(self, options: Options) -> None:
+        Store.__init__(self, SharedTransport(options))
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def ready(self, wait_s: float = 30.0) -> None:
+        """Wait until the store serves linearizable reads.
+
+        A store with `peers` also waits until its writes are replicated to a majority.
+
+        Args:
+            wait_s: How many seconds to wait.
+
+        Raises:
+            Unavailable: The store is not ready after `wait_s`, or is closed.
+        """
+        await self.transport.ready(wait_s)
+
+
+class SharedTransport(RpcTransport):
+    """Attaches to the node process, sends it requests over a Unix socket, and caches the rows."""
+
     def __init__(self, options: Options) -> None:
         self._data_dir = options.config.node.data_dir
         super().__init__([local.SCHEME + self._data_dir], options.timeout_s)
-        self._options = options
-        self._key_file = options.config.backup.encryption_key_file
-        self._claim = _claim(options)
+        self.options = options
+        self.config = options.config
+        self.context.encryption_key_file = options.config.backup.encryption_key_file
+        self.claim = _claim(options)
         self._attachment: Attachment | None = None
         self._leaving: Attachment | None = None  # stays set if a `close` is cancelled, for the next one
         self._reattached: dict[Attachment, Attachment] = {}
         self._was_ready = False
         self._cache = NO_CACHE
         self._hits = 0
+        self._lifetime = Lifetime()
 
-    def __await__(self) -> Generator[Any, None, Self]:
-        return self.__aenter__().__await__()
-
-    async def __aenter__(self) -> Self:
+    async def open(self) -> None:
         """Start or attach to the node process, and wait until the store is ready, unless `wait_s` is 0."""
         if self._attachment is not None:
-            return self
-        self._cluster.cluster_id = self._cluster.timeline = None  # it may have been restored while closed
-        self._claim, self._was_ready = _claim(self._options), False
+            return
+        if self._lifetime.has_ended:
+            self._lifetime = Lifetime()
+        self.cluster.cluster_id = self.cluster.timeline = None  # it may have been restored while closed
+        self.claim = _claim(self.options)
+        self._was_ready = False
         self._cache = self._new_cache()
-        self._attachment = Attachment(self._data_dir, self._claim)
+        self._attachment = Attachment(self._data_dir, self.claim)
         try:
             await self._started()
-            if self._options.wait_s:
-                await self.ready(self._options.wait_s)
+            if self.options.wait_s:
+                await self.ready(self.options.wait_s)
         except BaseException:
             await self._detach()
             raise
-        return self
 
-    async def ready(self, wait_s: float = WAIT_S) -> None:
+    def lifetime(self) -> Lifetime:
+        return self._lifetime
+
+    @property
+    def has_failed(self) -> bool:
+        attachment = self._attachment
+        return attachment is not None and attachment.failure is not None
+
+    async def ready(self, wait_s: float) -> None:
         """Wait until the store is ready, and writes are replicated to a majority of `peers`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + arguments.seconds("wait_s", wait_s)
         await self._formed(deadline)
         try:
-            await super().ready(max(deadline - loop.time(), 1.0))
+            await wait_ready(self, max(deadline - loop.time(), 1.0))
         except Unavailable as error:
             raise self._not_ready() from error
 
@@ -87,8 +124,9 @@ class SharedStore(Client):
         over leadership and released the directory. Without peers, it raises Unavailable if the repository
         still lacks writes; the store is closed then too."""
         try:
+            await self._lifetime.end(self.context.background)
+            self._disconnect_all()
             if (attachment := self._attachment) and not attachment.is_inherited and not attachment.failure:
-                await super().close()
                 while (attachment := self._attachment) is not None and attachment.restarts_for_upload:
                     await asyncio.sleep(_POLL_S)
         finally:
@@ -96,8 +134,18 @@ class SharedStore(Client):
         if failure is not None:
             raise failure
 
-    def _check_open(self) -> None:
-        self._attached()
+    def _disconnect_all(self) -> None:
+        """End the requests of all event loops."""
+        for contact in self._contacts.copy().values():
+            contact.session = None  # The store may be restored before it is opened again.
+            if contact.process != os.getpid():
+                continue
+            if contact.loop is asyncio.get_running_loop():
+                self._disconnect(contact)
+            else:
+                contact.is_closed = True
+                with contextlib.suppress(RuntimeError):  # That loop is closed, so it has no requests.
+                    contact.loop.call_soon_threadsafe(self._disconnect, contact)
 
     def _here(self) -> Contact:
         attachment = self._attached()
@@ -107,33 +155,36 @@ class SharedStore(Client):
         return super()._here()
 
     def _new_cache(self) -> RowCache:
-        return RowCache(PageReceiver(self._data_dir).receive, self._options.row_cache_bytes)
+        return RowCache(PageReceiver(self._data_dir).receive, self.options.row_cache_bytes)
 
-    def _row_cache(self) -> RowCache:
+    def row_cache(self) -> RowCache:
         attachment = self._attachment
         is_usable = attachment is not None and not attachment.is_inherited and attachment.failure is None
         return self._cache if is_usable else NO_CACHE
 
-    def _link_to_follow(self, loop: asyncio.AbstractEventLoop) -> Link | None:
+    def link_to_follow(self, loop: asyncio.AbstractEventLoop) -> Link | None:
         attachment = self._attachment
         if attachment is None or attachment.failure is not None:
             return None
-        return super()._link_to_follow(loop) if self._was_ready or attachment.state == READY else None
+        return super().link_to_follow(loop) if self._was_ready or attachment.state == READY else None
 
-    async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
-        cache = self._row_cache()
+    def peek(self, table: str, key: str, stale: bool) -> Cached:
+        return self.row_cache().find(table, key, stale)
+
+    async def read(self, table: str, key: str, stale: bool) -> Version:
+        cache = self.row_cache()
         if (version := cache.find(table, key, stale)) is MISS:
             keep = (NO_CACHE if (table, key) == READY_ROW else cache).expect(table, key, stale)
-            return keep(await super()._read(table, key, stale))
+            return keep(await super().read(table, key, stale))
         self._hits += 1
         if not self._hits % _HITS_PER_YIELD:
             await asyncio.sleep(0)
         return version
 
-    async def _commit(self, plain: Command) -> int:
+    async def commit(self, plain: Command, scanned: Scanned | None = None) -> int:
         if not self._was_ready:  # with wait_s=0, a forming cluster would acknowledge on a single disk
             await self._formed(self._deadline())
-        return await super()._commit(plain)
+        return await super().commit(plain, scanned)
 
     def _attached(self) -> Attachment:
         """The attachment of this process. A forked child attaches at its first call."""
@@ -141,7 +192,7 @@ class SharedStore(Client):
         if attachment is None:
             raise not_open()
         if attachment.is_inherited:
-            created = Attachment(self._data_dir, self._claim, is_first=False)
+            created = Attachment(self._data_dir, self.claim, is_first=False)
             self._cache = self._new_cache()
             attachment = self._attachment = self._reattached.setdefault(attachment, created)
             if attachment is not created:  # another thread was faster
@@ -180,9 +231,9 @@ class SharedStore(Client):
     async def _detach(self) -> NeumannError | None:
         """Returns the error with which the node stopped, if any."""
         attachment = self._leaving = self._attachment or self._leaving
-        self._attachment, self._cache = None, NO_CACHE
-        for contact in list(self._contacts.values()):  # the store may be restored before it is opened again
-            contact.session = None
+        self._attachment = None
+        self._cache = NO_CACHE
+        self._disconnect_all()
         if attachment is None or attachment.is_inherited:
             return None
         attachment.detach()
@@ -205,7 +256,8 @@ def _claim(options: Options) -> Claim:
     described = repr((__version__, own.id, sorted(options.settings.items())))
     identity = hashlib.sha256(described.encode()).hexdigest()
     rank = 2 if options.settings else int(own.id != NODE_ID), RealClock.monotonic_ns()
-    environment, uploads = _environment(options), bool(options.config.backup.protect)
+    environment = _environment(options)
+    uploads = bool(options.config.backup.protect)
     request = (
         identity,
         rank,

@@ -8,7 +8,7 @@ import os
 import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from neumann.client import Client
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
 
+H = TypeVar("H")
 log = logging.getLogger(__name__)
 _stores: dict[OpenStore, None] = {}
 """A forked child keeps those of its parent, because it must not delete their event loops."""
@@ -31,12 +32,14 @@ _guards: dict[int, threading.RLock] = {}
 
 
 class OpenStore:
-    """A store and its handles. `blocking` is its neumann.sync.Store, which opens at its first call."""
+    """A store and its handles. `runner` runs the store (sync/runner.py), and opens it at its first call."""
 
-    def __init__(self, store: EmbeddedStore | SharedStore, blocking: Any) -> None:
-        self.store, self.blocking = store, blocking
-        self.directory, self.settings = _identify(store)
-        self.files: list[tuple[int, int]] | None = None
+    def __init__(self, store: EmbeddedStore | SharedStore, runner: Any) -> None:
+        self.store = store
+        self.runner = runner
+        self.process = os.getpid()
+        self.path = os.path.realpath(store.transport.config.node.data_dir)
+        self.settings = _settings(store)
         self.handles: WeakSet[object] = WeakSet()
         self.unclosed = 0
         self.error: NeumannError | None = None
@@ -48,16 +51,12 @@ class OpenStore:
 
     @property
     def is_healthy(self) -> bool:
-        if isinstance(self.store, Client):
-            has_failed = (attachment := self.store._attachment) is not None and attachment.failure is not None
-        else:
-            has_failed = self.store._has_failed
-        is_in_place = self.files in (None, file_ids(self.directory[1]))
-        return is_in_place and not (has_failed or self.blocking._is_closed)
+        is_in_place = self.runner.files in (None, file_ids(self.path))
+        return is_in_place and not (self.store.transport.has_failed or self.runner.is_closed)
 
     def leave(self, handle: object) -> None:
         """The last handle closes the store. A new `open` waits for that, or it would find it in use."""
-        with _mutex(self.directory[1]):
+        with _mutex(self.path):
             if handle in self.handles:
                 self.handles.discard(handle)
                 self.unclosed -= 1
@@ -67,26 +66,30 @@ class OpenStore:
                     self.close()
 
     def close(self) -> None:
-        if self.directory[0] == os.getpid():
+        if self.process == os.getpid():
             _stores.pop(self, None)
-        self.blocking.close()
+        self.runner.close()
 
     def evict(self) -> None:
         """Close it for another `open`. An error belongs to its own handles, and not to that caller."""
         try:
             self.close()
         except NeumannError as error:
-            log.error("closing the earlier store of %s failed: %s", self.directory[1], error)
+            log.error("closing the earlier store of %s failed: %s", self.path, error)
             self.error = error
 
 
-def join(handle: object, store: EmbeddedStore | SharedStore, wrap: Callable[[Any], Any]) -> OpenStore:
-    """The open store for a new handle. If there is none, it is a copy of `store`, which stays unopened."""
-    directory, settings = _identify(store)
-    with _mutex(directory[1]):
+def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable[[Any, OpenStore], H]) -> H:
+    """Return a new handle of the open store that has the directory and the settings of `store`.
+
+    If there is none, a copy of `store` takes that role. `store` itself is never opened."""
+    path = os.path.realpath(store.transport.config.node.data_dir)
+    settings = _settings(store)
+    with _mutex(path):
         joined = None
-        for other in [other for other in _stores.copy() if other.directory == directory]:
-            is_shared, is_healthy = isinstance(other.store, Client), other.is_healthy
+        for other in _open_in(path):
+            is_shared = isinstance(other.store, Client)
+            is_healthy = other.is_healthy
             if is_healthy and other.settings == settings:
                 joined = other
             elif not (is_healthy or is_shared):
@@ -94,22 +97,20 @@ def join(handle: object, store: EmbeddedStore | SharedStore, wrap: Callable[[Any
             elif not is_healthy or (is_shared and _outranks(store, other.store)):
                 del _stores[other]
         if joined is None:
-            copy: EmbeddedStore | SharedStore
-            if isinstance(store, Client):
-                copy = type(store)(store._options)
-            else:
-                copy = type(store)(store._config.node.data_dir, store._config, store._limit_s)
-            _stores[joined := OpenStore(copy, wrap(copy))] = None
+            copy = _copy(store)
+            joined = OpenStore(copy, new_runner(copy, path))
+            _stores[joined] = None
+        handle = new_handle(joined.runner, joined)
         joined.handles.add(handle)
         joined.unclosed += 1
-        return joined
+        return handle
 
 
 def close_unreferenced() -> None:
     """Not done in a finalizer, because the collector may run in one of the store's own threads."""
     for store in _stores.copy():
-        if store.directory[0] == os.getpid() and store.is_unused:
-            with _mutex(store.directory[1]):
+        if store.process == os.getpid() and store.is_unused:
+            with _mutex(store.path):
                 if store.is_unused:
                     store.evict()
 
@@ -118,10 +119,7 @@ def needs_node_process(data_dir: str) -> bool:
     """For an `open` without settings: whether a node in this process would lock an application out."""
     if local.socket_address(data_dir) or local.will_restart(data_dir):
         return True
-    directory = os.getpid(), os.path.realpath(data_dir)
-    runs_here = any(
-        one.directory == directory and not isinstance(one.store, Client) for one in _stores.copy()
-    )
+    runs_here = any(not isinstance(one.store, Client) for one in _open_in(os.path.realpath(data_dir)))
     return local.was_shared(data_dir) and not runs_here and not is_frozen()
 
 
@@ -130,21 +128,38 @@ def file_ids(data_dir: str) -> list[tuple[int, int]]:
     ids = []
     with suppress(OSError):
         for path in (data_dir, Paths(data_dir).wal):
-            ids.append(((stat := os.stat(path)).st_dev, stat.st_ino))
+            stat = os.stat(path)
+            ids.append((stat.st_dev, stat.st_ino))
     return ids
 
 
-def _identify(store: EmbeddedStore | SharedStore) -> tuple[tuple[int, str], object]:
-    """((process, real path), all other arguments of `open` and the credentials)."""
-    config = store._options.config if isinstance(store, Client) else store._config
-    others = (store._options[1:], store._claim.environment) if isinstance(store, Client) else store._limit_s
-    settings = replace(config, node=replace(config.node, data_dir="")), others
-    return (os.getpid(), os.path.realpath(config.node.data_dir)), settings
+def _open_in(path: str) -> list[OpenStore]:
+    """Return the stores of this process in the directory with this real path."""
+    return [store for store in _stores.copy() if store.process == os.getpid() and store.path == path]
+
+
+def _copy(store: EmbeddedStore | SharedStore) -> EmbeddedStore | SharedStore:
+    if isinstance(store, Client):
+        return type(store)(store.transport.options)
+    config = store.transport.config
+    return type(store)(config.node.data_dir, config, store.transport.limit_s)
+
+
+def _settings(store: EmbeddedStore | SharedStore) -> object:
+    """Return the credentials and the arguments of `open`, except for the path."""
+    config = store.transport.config
+    config = replace(config, node=replace(config.node, data_dir=""))
+    if isinstance(store, Client):
+        return store.transport.options._replace(config=config), store.transport.claim.environment
+    return config, store.transport.limit_s
 
 
 def _outranks(new: EmbeddedStore | SharedStore, old: Any) -> bool:
     """Whether `new` replaces the node process. To win again, a later `open` like `old` must attach anew."""
-    return isinstance(new, Client) and new._options.settings not in ({}, old._options.settings)
+    return isinstance(new, Client) and new.transport.options.settings not in (
+        {},
+        old.transport.options.settings,
+    )
 
 
 def _mutex(path: str) -> threading.RLock:

@@ -1,4 +1,4 @@
-"""The node's part of a transaction (client/transaction.py): the RPC methods `write_if` and `validate`."""
+"""The node's part of a transaction (client/attempt.py): the RPC methods `write_if` and `validate`."""
 
 from __future__ import annotations
 

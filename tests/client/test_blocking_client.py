@@ -85,13 +85,13 @@ def connected(address, **options):
     """A client that has its blocking connection and session."""
     with neumann.sync.connect(address, **{"timeout_s": 60, **options}) as db:
         db.put("t", "warm", 0, expires_in=600)
-        assert db._link.session
+        assert db.transport.runner.link._session
         yield db
 
 
 def use_rows_without_the_loop(db, monkeypatch):
     db.put("rows", "warm", 0, expires_in=600)
-    monkeypatch.setattr(db._running_thread(), "run", None)
+    monkeypatch.setattr(db.transport.start(), "run", None)
     revision = db.put("rows", "a", [1], if_absent=True)
     assert db.update("rows", "a", lambda value: [*value, 2]) == [1, 2]
     with pytest.raises(ConditionFailed) as failed:
@@ -101,6 +101,12 @@ def use_rows_without_the_loop(db, monkeypatch):
     db.delete("rows", "warm")
     assert [(row.key, row.value) for row in db.scan("rows")] == [("a", [1, 2]), ("b", 3)]
     assert (db.get("rows", "b").value, db.get("rows", "c", stale=True)) == (3, None)
+    assert db.increment("rows", "b") == db.get_many("rows", ["b"])[0].value == 4
+    assert db.queue("rows").put(1)
+    db.transact(lambda tx: tx.put("rows", "c", len(list(tx.scan("rows")))))
+    assert db.transact(lambda tx: [tx.get("rows", key).value for key in "bc"]) == [4, 2]
+    assert db.index() > revision and "rows" in db.tables()
+    assert db.delete_all("rows") == 3
     monkeypatch.undo()
 
 
@@ -134,7 +140,7 @@ def test_a_read_whose_response_is_lost_is_repeated(proxy):
 
 def test_a_write_without_any_response_has_an_unknown_outcome(proxy, node):
     with connected(proxy.address) as db, connected(node) as other:
-        db._store._timeout_s, proxy.is_silent = 1.0, True
+        db.transport.context.timeout_s, proxy.is_silent = 1.0, True
         with pytest.raises(OutcomeUnknown):
             db.put("t", "silent", 1)
         until(lambda: other.get("t", "silent"), "the write is applied")
@@ -143,7 +149,7 @@ def test_a_write_without_any_response_has_an_unknown_outcome(proxy, node):
 
 
 def test_closing_the_store_ends_a_write_with_an_unknown_outcome(proxy, monkeypatch):
-    monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 600)
+    monkeypatch.setattr("neumann.client.rpc.blocking.ATTEMPT_S", 600)
     with connected(proxy.address, timeout_s=1200) as db, ThreadPoolExecutor(1) as pool:
         proxy.is_silent = True
         writing = pool.submit(db.put, "t", "closed", 1)
@@ -172,14 +178,14 @@ def test_an_expired_session_is_replaced(node):
     async def evict():
         async with neumann.connect(node, timeout_s=60) as other:
             await asyncio.gather(
-                *(other._call("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
+                *(other.transport.request("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
             )
 
     with connected(node) as db:
-        session = db._link.session
+        session = db.transport.runner.link._session
         asyncio.run(evict())
         assert db.put("t", "expired", 1, if_absent=True) == db.get("t", "expired").revision
-        assert db._link.session > session
+        assert db.transport.runner.link._session > session
 
 
 def test_threads_share_a_store_without_losing_an_update(node):
@@ -248,7 +254,7 @@ def test_a_response_that_came_during_a_long_signal_handler_counts(proxy):
     def handler(*_):
         handling.set()
         assert responded.wait(60)
-        time.sleep(db._store._timeout_s)  # the call's time is up, whatever the load
+        time.sleep(db.transport.context.timeout_s)  # the call's time is up, whatever the load
 
     def interrupt():
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
@@ -258,9 +264,9 @@ def test_a_response_that_came_during_a_long_signal_handler_counts(proxy):
     previous = signal.signal(signal.SIGUSR1, handler)
     try:
         with connected(proxy.address) as db:
-            db._store._timeout_s, proxy.next_response = 2.0, interrupt
+            db.transport.context.timeout_s, proxy.next_response = 2.0, interrupt
             revision = db.put("t", "handled", 1)
-            db._store._timeout_s = 60
+            db.transport.context.timeout_s = 60
             assert handling.is_set() and db.get("t", "handled").revision == revision
     finally:
         signal.signal(signal.SIGUSR1, previous)
@@ -284,15 +290,15 @@ def test_a_scan_outlives_the_event_loop_in_which_it_began(node, reverse):
 
 def test_the_blocking_attempt_counts_toward_the_timeout_of_a_first_call(proxy, monkeypatch):
     with neumann.sync.connect(proxy.address, timeout_s=60) as db:
-        remaining_s, send = [], db._store._request
+        remaining_s, send = [], db.transport.inner._send
 
-        async def request(contact, method, params, deadline, **options):
+        async def request(contact, method, params, deadline, attempt_s):
             remaining_s.append(deadline - contact.loop.time())
             proxy.is_silent = False
-            return await send(contact, method, params, deadline, **options)
+            return await send(contact, method, params, deadline, attempt_s)
 
-        monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 0.5)
-        monkeypatch.setattr(db._store, "_request", request)
+        monkeypatch.setattr("neumann.client.rpc.blocking.ATTEMPT_S", 0.5)
+        monkeypatch.setattr(db.transport.inner, "_send", request)
         proxy.is_silent = True
         db.get("t", "a")
         assert remaining_s[0] < 59.6
@@ -301,8 +307,8 @@ def test_the_blocking_attempt_counts_toward_the_timeout_of_a_first_call(proxy, m
 def test_a_response_that_trickles_in_ends_at_the_timeout(proxy):
     with connected(proxy.address) as db:
         db.put("t", "large", bytes(100_000))
-        db._link.close()
-        db._link._connect_at_s, db._store._timeout_s = 0, 1.0
+        db.transport.runner.link.close()
+        db.transport.runner.link._connect_at_s, db.transport.context.timeout_s = 0, 1.0
         proxy.trickle_s = 0.05
         with pytest.raises(Unavailable):
             db.get("t", "large")
@@ -312,13 +318,13 @@ def test_a_response_that_trickles_in_ends_at_the_timeout(proxy):
 def test_ctrl_c_at_any_point_leaves_the_connection_free(node, monkeypatch):
     def interrupt(frame, event, _):
         """Python runs signal handlers when a function begins, and after a call of a built-in one."""
-        is_ours = frame.f_globals["__name__"] == "neumann.client.blocking_client"
+        is_ours = frame.f_globals["__name__"] == "neumann.client.rpc.blocking"
         if is_ours and event in ("call", "c_return") and next(points) == point:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("neumann.client.blocking_client.ATTEMPT_S", 600)
+    monkeypatch.setattr("neumann.client.rpc.blocking.ATTEMPT_S", 600)
     with connected(node) as db:
-        monkeypatch.setattr(db._running_thread(), "run", None)
+        monkeypatch.setattr(db.transport.start(), "run", None)
         for point in count():
             points = count()
             try:
@@ -344,16 +350,16 @@ def test_ctrl_c_does_not_make_the_store_believe_in_a_fork(tmp_path, shared):
             raise KeyboardInterrupt
 
     with neumann.sync.open(tmp_path, shared=shared, timeout_s=60) as db:
-        thread = db._running_thread()
+        thread = db.transport.start()
         for point in count():
             points = count()
             try:
                 sys.setprofile(interrupt)
-                db._running_thread()
+                db.transport.start()
                 break
             except KeyboardInterrupt:
                 pass
             finally:
                 sys.setprofile(None)
             assert db.put("t", "a", point) == db.get("t", "a").revision
-        assert point and db._running_thread() is thread
+        assert point and db.transport.start() is thread

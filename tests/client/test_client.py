@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 import neumann
-from neumann.client import contact
-from neumann.client.session import Session
+from neumann.client.rpc import contact
+from neumann.client.rpc.session import Session
 from neumann.errors import (
     BackPressure,
     ConditionFailed,
@@ -317,11 +317,11 @@ async def test_the_client_leaves_a_silent_server() -> None:
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     responses = writes(never, (7, 0))
     async with server(responses) as address, neumann.connect(address, timeout_s=0.2) as db:
-        silent = await db._here().link()
+        silent = await db.transport._here().link()
         with pytest.raises(OutcomeUnknown):
             await db.put("t", "k", 1)
         assert await db.put("t", "k", 1) == 7
-        assert await db._here().link() is not silent
+        assert await db.transport._here().link() is not silent
 
 
 async def test_connecting_waits_while_a_cluster_looks_for_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -363,10 +363,10 @@ async def test_a_client_returns_to_the_leader(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setitem(HELLO, "leader", "n2")
     monkeypatch.setitem(HELLO, "members", {"n2": "127.0.0.1:1"})
     async with server(lambda _: None) as address, neumann.connect(address) as db:
-        assert not (await db._here().link()).leads
+        assert not (await db.transport._here().link()).leads
         HELLO["leader"] = "n1"
         async with asyncio.timeout(5):
-            while not (await db._here().link()).leads:
+            while not (await db.transport._here().link()).leads:
                 assert await db.get("t", "k") is None
 
 
@@ -410,7 +410,9 @@ async def test_many_calls_at_once_take_turns() -> None:
         return [], ""
 
     async with server(lambda _: asyncio.ensure_future(scan())) as address, neumann.connect(address) as db:
-        await asyncio.gather(*(db._page("t", "", "", "", 1, False, False) for _ in range(1500)))
+        await asyncio.gather(
+            *(db.transport.request("scan", ("t", "", "", "", 1, False, False)) for _ in range(1500))
+        )
     assert 1 < most < 1000
     session = Session(5)
     await session.take(12 << 20)

@@ -66,7 +66,7 @@ async def test_a_pause_does_not_replace_a_cancellation_and_close_completes_the_r
 async def test_a_client_renews_and_releases_while_its_own_writes_are_stuck(tmp_path):
     async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
         async with db.lock("job", ttl=3) as held:
-            transport = (await db._here().link()).transport
+            transport = (await db.transport._here().link()).transport
             transport.pause_reading()  # no response arrives, so the window of the session stays full
             writes = asyncio.gather(*(db.put("t", "k", number) for number in range(500)))
             record = command.EXPIRY_TABLE, command.expiry_key("locks", "job")

@@ -17,6 +17,7 @@ from tests.campaigns.sim.cancelling import cancel_at
 from tests.campaigns.sim.coordinating import SimStore
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
+from tests.client.intercepting import intercept
 
 LONG = 600.0
 
@@ -65,18 +66,13 @@ async def queue_up(work):
     return task
 
 
-def intercept(db, method, replacement):
-    """`replacement` gets the real method and its arguments."""
-    setattr(db, method, functools.partial(replacement, getattr(db, method)))
-
-
 def kill(db):
     """From now on the store sends nothing."""
 
     async def hang(*_, **__):
         await asyncio.Event().wait()
 
-    db._commit = db._commit_urgently = hang
+    db.transport.commit = db.transport.commit_urgently = hang
 
 
 # --- order and cost ------------------------------------------------------------------------------
@@ -94,7 +90,7 @@ async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
     async with db.lock("job", ttl=LONG):
         waiters = []
         for number in range(count):
-            intercept(waiter := connect(), "_read", counted)
+            intercept(waiter := connect(), "read", counted)
             waiters.append(await queue_up(hold(waiter, served=served, label=number)))
         before = await db.index()
         reads.clear()
@@ -114,7 +110,7 @@ async def test_waiting_costs_no_scans(connect):
         scans.append(arguments)
         return await real(*arguments)
 
-    intercept(waiters, "_page", counted)
+    intercept(waiters, "scan", counted)
     await asyncio.gather(*[await queue_up(hold(waiters, 5.0, ttl=10)) for _ in range(10)])
     assert len(scans) <= 6 * 10
 
@@ -162,7 +158,7 @@ async def test_a_release_just_before_the_watch_wakes_the_waiter(connect):
             released.append(await db.delete(LOCK_TABLE, "job"))
         return await real(*arguments)
 
-    intercept(waiter, "_changes", release_first)
+    intercept(waiter, "watch", release_first)
     await asyncio.wait_for(hold(waiter), 1.0)
     assert released
 
@@ -229,11 +225,11 @@ async def test_an_acquisition_whose_response_is_lost_is_undone(connect):
     db, lands_late = connect(), []
 
     async def lose_response(real, plain):
-        del db._commit
+        del db.transport.commit
         lands_late.append(asyncio.get_running_loop().call_later(0.5, asyncio.ensure_future, real(plain)))
         raise OutcomeUnknown("no response")
 
-    intercept(db, "_commit", lose_response)
+    intercept(db, "commit", lose_response)
     with pytest.raises(OutcomeUnknown):
         await hold(db)
     await asyncio.sleep(2)
@@ -285,7 +281,7 @@ async def test_a_lease_counts_from_the_request(connect):
                     events.append("first stops")
         assert not asyncio.current_task().cancelling()
 
-    intercept(db, "_commit_urgently", late_then_never)
+    intercept(db, "commit_urgently", late_then_never)
     await asyncio.gather(await queue_up(holder()), hold(connect(), served=events, label="second starts"))
     assert events == ["first stops", "second starts"]
 
@@ -295,12 +291,12 @@ async def test_a_block_does_not_start_after_its_lease(connect):
     db, served = connect(), []
 
     async def late(real, plain):
-        del db._commit
+        del db.transport.commit
         index = await real(plain)
         await asyncio.sleep(5)
         return index
 
-    intercept(db, "_commit", late)
+    intercept(db, "commit", late)
     slow = await queue_up(hold(db, ttl=2, served=served, label="slow"))
     async with connect().lock("job", ttl=LONG):
         await asyncio.sleep(10)
@@ -317,7 +313,7 @@ def refuse_for(db, seconds):
             raise Paused("writes are paused")
         return await real(plain)
 
-    intercept(db, "_commit_urgently", refuse)
+    intercept(db, "commit_urgently", refuse)
 
 
 @simulated
@@ -354,5 +350,5 @@ async def test_a_release_whose_response_is_lost_is_not_a_loss(connect):
         raise OutcomeUnknown("no response")
 
     async with db.lock("job", ttl=LONG):
-        intercept(db, "_commit_urgently", lose_response)
+        intercept(db, "commit_urgently", lose_response)
     assert not await leftovers(db)

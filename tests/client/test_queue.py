@@ -14,10 +14,12 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN
+from neumann.client.delivery import Delivery
+from neumann.client.jobs import DUE, FAILED, LEASES, TAKEN, new_job
 from neumann.errors import BadInput, ConditionFailed, LockLost, QueueTimeout, TooLarge, Unavailable
 from neumann.format.command import EXPIRY_LEVEL
 from neumann.store import view
+from tests.client.intercepting import intercept
 from tests.support import nodes
 from tests.support.cluster import Cluster
 
@@ -104,11 +106,11 @@ async def test_jobs_come_oldest_due_first_and_never_early(db):
 
     await db.transact(add)
     assert await drain(queue) == list(range(20))
-    before = db._wall_ns()
+    before = db.transport.context.wall_ns()
     await queue.put(None, delay_s=0.2)
     async with queue.take() as job:
         assert job.value is None
-        assert db._wall_ns() - before >= 0.2e9
+        assert db.transport.context.wall_ns() - before >= 0.2e9
 
 
 async def test_a_failing_job_backs_off_and_is_kept(db):
@@ -119,7 +121,7 @@ async def test_a_failing_job_backs_off_and_is_kept(db):
         async with queue.take(attempts_max=3, backoff_s=0.05) as job:
             assert (job.id, job.value, job.attempts) == (job_id, [1], attempt)
             job.value.clear()
-            times.append(db._wall_ns())
+            times.append(db.transport.context.wall_ns())
             raise KeyError("boom")
 
     for attempt in (1, 2, 3):
@@ -140,12 +142,12 @@ async def test_a_failing_job_backs_off_and_is_kept(db):
 async def test_a_lease_is_renewed_and_a_dead_workers_job_returns(db):
     queue = db.queue("q")
     await queue.put("job")
-    delivery = neumann.client.queue.Delivery(queue, 2, None, 5, 0)
+    delivery = Delivery(db.transport, "q", 2, None, 5, 0)
     first = await delivery.begin()
     with pytest.raises(TimeoutError):
         async with queue.take(wait_s=3):
             pass
-    delivery._renewing.cancel()
+    first.claim.lease.stop()
 
     async def finish(tx, job):
         tx.put("done", str(job.attempts), True)
@@ -181,7 +183,7 @@ async def test_a_cancelled_worker_returns_its_job(db):
 
 
 async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, monkeypatch):
-    queue, commit = db.queue("q"), db._commit
+    queue, commit = db.queue("q"), db.transport.commit
     await queue.put(1)
 
     async def cancelling(plain):
@@ -195,7 +197,7 @@ async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, mo
         async with queue.take(lease_s=600, attempts_max=1):
             pytest.fail("the block of a cancelled take ran")
 
-    monkeypatch.setattr(db, "_commit", cancelling)
+    monkeypatch.setattr(db.transport, "commit", cancelling)
     worker = asyncio.create_task(work())
     await asyncio.wait([worker])
     assert worker.cancelled()
@@ -205,35 +207,35 @@ async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, mo
 
 
 async def test_a_clock_that_was_wrong_once_leaves_no_trace(db):
-    queue, wall_ns = db.queue("q"), db._wall_ns
-    db._wall_ns = lambda: wall_ns() + 86_400 * 10**9
+    queue, wall_ns = db.queue("q"), db.transport.context.wall_ns
+    db.transport.context.wall_ns = lambda: wall_ns() + 86_400 * 10**9
     assert await drain(queue) == []
-    db._wall_ns = wall_ns
+    db.transport.context.wall_ns = wall_ns
     await queue.put(1, delay_s=0.01)
     async with asyncio.timeout(30), queue.take() as job:
         assert job.value == 1
 
 
 async def test_wait_s_does_not_depend_on_the_wall_clock(db):
-    times = iter(range(db._wall_ns(), 0, -3600 * 10**9))
-    db._wall_ns = lambda: next(times)
+    times = iter(range(db.transport.context.wall_ns(), 0, -3600 * 10**9))
+    db.transport.context.wall_ns = lambda: next(times)
     with pytest.raises(QueueTimeout):
         async with asyncio.timeout(30), db.queue("q").take(wait_s=0.1):
             pass
 
 
-async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up(monkeypatch):
+async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         db, counts = neumann.connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout_s=0.2), Counter()
-        db._level = EXPIRY_LEVEL  # as if it had been connected before the outage
-        for name in ("_page", "_read"):
-            counted(monkeypatch, db, name, counts)
+        db.transport.known_level = EXPIRY_LEVEL  # as if it had been connected before the outage
+        for name in ("scan", "read"):
+            count_calls(db, name, counts)
         calls = [call for _ in range(10) for call in (drain(db.queue("q")), db.increment("t", "k"))]
         errors = await asyncio.gather(*calls, return_exceptions=True)
         await db.close()
     assert {type(error) for error in errors} == {Unavailable}
-    assert counts == {"_page": 2, "_read": 2}
+    assert counts == {"scan": 2, "read": 2}
 
 
 async def test_workers_of_one_store_do_not_collide(db):
@@ -270,6 +272,14 @@ async def test_a_job_that_was_accepted_is_never_too_large_later(db):
     assert [job.attempts async for job in queue.failed()] == [2]
 
 
+def count_calls(db, name, counts):
+    def counting(real, *args):
+        counts[name] += 1
+        return real(*args)
+
+    intercept(db, name, counting)
+
+
 def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
     real = getattr(owner, name)
 
@@ -280,10 +290,10 @@ def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
     monkeypatch.setattr(owner, name, counting)
 
 
-async def test_an_idle_worker_does_not_poll(db, monkeypatch):
+async def test_an_idle_worker_does_not_poll(db):
     counts = Counter()
-    for name in ("_page", "_changes"):
-        counted(monkeypatch, db, name, counts)
+    for name in ("scan", "watch"):
+        count_calls(db, name, counts)
     with pytest.raises(TimeoutError):
         async with db.queue("q").take(wait_s=0.5):
             pass
@@ -295,10 +305,10 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
     """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
     scans pass over. Those are read in blocks of some 300."""
     queue, counts = db.queue("q"), Counter()
-    for name in ("_page", "_read", "_commit", "_changes"):
-        counted(monkeypatch, db, name, counts)
+    for name in ("scan", "read", "commit", "watch"):
+        count_calls(db, name, counts)
     counted(monkeypatch, view, "without_tombstones", counts, lambda run: len(run.keys))
-    puts = [db._new_job("q", n, 0)[1] for n in range(2 * size)]
+    puts = [new_job(db.transport.context, "q", n, 0)[1] for n in range(2 * size)]
     operations = puts + [neumann.Delete(DUE, put.key) for put in puts[:size]]
     for at in range(0, len(operations), 1000):
         await db.batch(operations[at : at + 1000])
@@ -308,7 +318,7 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
         async with queue.take(wait_s=0) as job:
             assert job.value == number
         passed = counts.pop("without_tombstones")
-        assert counts == {"_page": 1, "_commit": 2}
+        assert counts == {"scan": 1, "commit": 2}
         assert number == size or 0 < passed < 1000  # the first scan finds the tombstones
 
 

@@ -18,7 +18,7 @@ from tests.support.apps import App, node_pid, until
 
 def is_cached(db, key):
     db.get("t", key)
-    return db._store._row_cache().find("t", key, False) is not MISS
+    return db.transport.peek("t", key, False) is not MISS
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def test_the_cache_can_be_turned_off(tmp_path):
 
 async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
     async with neumann.open(tmp_path, shared=True, timeout_s=60) as db:
-        while db._row_cache().find("t", "flag", False) is MISS:
+        while db.transport.peek("t", "flag", False) is MISS:
             await db.get("t", "flag")
         writer = asyncio.create_task(db.put("t", "flag", 1))
         while await db.get("t", "flag") is None:

@@ -75,9 +75,9 @@ def test_a_failed_store_is_not_shared(tmp_path):
         old.put("t", "k", 1)
 
         async def fail():
-            old._store.node.fail(OSError("the disk failed"))
+            old.transport.inner.node.fail(OSError("the disk failed"))
 
-        old._run(fail())
+        old.transport.run(fail())
         with neumann.sync.open(tmp_path) as new:
             assert new.update("t", "k", lambda value: value + 1) == 2
 
@@ -112,7 +112,7 @@ db.put("t", "parent", 1)
 if not (child := os.fork()):
     try:
         with neumann.sync.open("data", shared={shared}) as own:
-            assert own._store is not db._store
+            assert own.transport.inner is not db.transport.inner
             print(own.get("t", "parent").value)
     except neumann.errors.InUse as error:
         print(error.detail.get("this_process", "parent"))
@@ -133,7 +133,7 @@ async def test_the_async_open_names_this_program(tmp_path):
 def test_a_shared_store_that_has_lost_its_directory_does_not_wait_to_lead(tmp_path):
     db = neumann.sync.open(tmp_path / "data", shared=True)
     shutil.move(tmp_path / "data", tmp_path / "moved")
-    until(lambda: db._store._attachment.has_ended, "the loss is noticed")
+    until(lambda: db.transport.inner._attachment.has_ended, "the loss is noticed")
     with pytest.raises(Unavailable) as raised:
         db.lead("boss", id)
     assert raised.value.detail["unusable"]

@@ -105,7 +105,7 @@ while not db.status().protection.last_verification:
     time.sleep(0.02)
 db.put("t", "last", 1)
 os.kill(int(open("data/lock").read()), 9)
-while db._store._attachment.state == "ready":
+while db.transport.inner._attachment.state == "ready":
     time.sleep(0.001)
 {end}
 """
@@ -117,10 +117,10 @@ while db._store._attachment.state == "ready":
 async def test_close_reports_a_node_process_that_died_before_its_last_upload(tmp_path):
     db = await neumann.open(tmp_path / "data", protect=tmp_path / "backups")
     await db.put("t", "k", 1)
-    pid, attachment = node_pid(tmp_path / "data"), db._attachment
+    pid, attachment = node_pid(tmp_path / "data"), db.transport._attachment
     os.kill(pid, signal.SIGSTOP)
     closing = asyncio.create_task(db.close())
-    while db._attachment is attachment:
+    while db.transport._attachment is attachment:
         await asyncio.sleep(0.01)
     os.kill(pid, signal.SIGKILL)
     with pytest.raises(Unavailable):

@@ -77,9 +77,9 @@ async def test_only_a_timeout_that_was_passed_bounds_a_query(tmp_path):
     async with neumann.open(tmp_path, timeout_s=0.2, query_timeout_s=60) as db:
         with pytest.raises(Unavailable):
             await db.query(FOREVER)
-    assert neumann.open(tmp_path)._limit_s is None
-    assert neumann.sync.open(tmp_path)._store._limit_s is None
-    assert neumann.open(tmp_path, timeout_s=10.0)._limit_s == 10
+    assert neumann.open(tmp_path).transport.limit_s is None
+    assert neumann.sync.open(tmp_path).transport.inner.limit_s is None
+    assert neumann.open(tmp_path, timeout_s=10.0).transport.limit_s == 10
 
 
 async def test_a_watch_learns_that_its_store_was_closed(tmp_path):

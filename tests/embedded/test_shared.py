@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import logging
 import os
@@ -18,6 +17,7 @@ import pytest
 
 import neumann
 import neumann.sync
+from neumann.client.rpc.transport import RpcTransport
 from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
 from tests.embedded.test_in_process import run
 from tests.support.apps import App, cluster_settings, is_running, node_pid, until
@@ -28,10 +28,6 @@ from tests.support.ports import free_ports
 COUNT = "[db.update('t', 'n', lambda old: (old or 0) + 1) for _ in range({})]"
 
 
-def test_both_functions_take_the_same_arguments():
-    assert inspect.signature(neumann.open).parameters == inspect.signature(neumann.sync.open).parameters
-
-
 async def test_a_shared_store_from_open_to_close(tmp_path, monkeypatch):
     monkeypatch.setenv("NEUMANN_NODE__LISTEN", "ignored")
     data = tmp_path / ("long" * 40)  # more than a socket's path can have
@@ -39,7 +35,7 @@ async def test_a_shared_store_from_open_to_close(tmp_path, monkeypatch):
 
     async def in_another_loop():
         row = await db.get("t", "k")
-        await neumann.Client.close(db)  # only the connection of this loop
+        await RpcTransport.close(db.transport)  # only the connection of this loop
         return row
 
     await db.put("t", "k", 1)
@@ -301,6 +297,7 @@ sys.modules.update(dict.fromkeys(("fcntl", "resource", "uvloop", "pwd", "grp")))
 del os.register_at_fork, os.fork, os.O_NOFOLLOW, os.O_CLOEXEC, time.clock_gettime_ns, time.CLOCK_MONOTONIC
 del time.CLOCK_BOOTTIME, socket.TCP_USER_TIMEOUT
 import neumann.sync
+from neumann.client.rpc.transport import RpcTransport
 with neumann.sync.connect(sys.argv[1]) as db:
     with db.lock("job"):
         print(db.update("t", "k", lambda old: 1))

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
 from neumann.client import Extend, Held, Put, Store
+from neumann.client.context import Context
+from neumann.client.lifetime import Lifetime
+from neumann.client.transport import Scanned, Transport
 from neumann.errors import Compacted, ConditionFailed, LockLost
 from neumann.format import command
-from neumann.format.status import Status
 from neumann.machine.outcome import index_of
-from neumann.query.statement import QueryResult
 from tests.campaigns.sim.cancelling import cancel_at
 from tests.campaigns.sim.checkers.committed import Committed
 from tests.campaigns.sim.checkers.expiry import GUARDED
@@ -40,68 +41,50 @@ _LATE_SHARE = 0.5
 
 
 class SimStore(Store):
-    """A Store through any node. Each write also puts a row into the journal, which makes it unique."""
+    """A Store through any node of the simulation."""
 
     def __init__(self, setting: Setting) -> None:
-        self._client = Client(setting)
-        self._entropy = SimEntropy(setting.random)  # type: ignore[assignment]
+        super().__init__(SimTransport(setting))
 
-    async def _commit(self, plain: command.Command) -> int:
+
+class SimTransport(Transport):
+    """Each write also puts a row into the journal, which makes it unique."""
+
+    def __init__(self, setting: Setting) -> None:
+        self.context = Context(_TURN_S)
+        self.context.poll_s = _WAIT_S
+        self.context.entropy = SimEntropy(setting.random)
+        self.context.monotonic_s = lambda: asyncio.get_running_loop().time()
+        self._client = Client(setting)
+        self._lifetime = Lifetime()
+
+    def lifetime(self) -> Lifetime:
+        return self._lifetime
+
+    async def commit(self, plain: command.Command, scanned: Scanned | None = None) -> int:
+        assert scanned is None, "tests/campaigns/transactions simulates those"
+        await self.context.await_watches()
         op, table, key, condition, _, _, value = plain
         operations = value if op == command.BATCH else [(op, table, key, condition, value)]
         name, packed = self._client.next_name(), command.pack_value(None)
         journal: command.Operation = (command.PUT, JOURNAL, name, None, packed)
         return index_of(*await self._client.commit(name, command.encode_batch([journal, *operations])))
 
-    async def _commit_urgently(self, plain: command.Command) -> int:
-        return await self._commit(plain)
+    async def commit_urgently(self, plain: command.Command) -> int:
+        return await self.commit(plain)
 
-    async def _read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
+    async def read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
         found: Sequence[Any] | None = await self._client.ask("get", [table, key, stale])
         return found
 
-    async def _changes(
-        self, table: str, prefix: str, since: int | None, wait_s: float
-    ) -> tuple[Sequence[Any], int]:
-        changes, through = await self._client.ask("watch", [table, prefix, since, min(wait_s, _WAIT_S), ""])
-        return changes, through
+    async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
+        return await self._client.ask(method, [*params, ""] if method == "watch" else list(params))
 
-    async def _feature_level(self) -> int:
+    async def feature_level(self) -> int:
         return command.EXPIRY_LEVEL
 
-    async def _page(
-        self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool
-    ) -> tuple[Sequence[Any], str]:
-        rows, cursor = await self._client.ask("scan", [table, start, stop, prefix, limit, reverse, stale])
-        return rows, cursor
-
-    async def _commit_if(self, *_: object) -> int:
-        raise NotImplementedError
-
-    async def _validate(self, *_: object) -> bool:
-        raise NotImplementedError
-
-    async def tables(self, *, stale: bool = False) -> list[str]:
-        raise NotImplementedError
-
-    async def _query(self, *_: object) -> QueryResult:
-        raise NotImplementedError
-
-    async def snapshot(self) -> dict[str, Any]:
-        raise NotImplementedError
-
-    async def restore_point(self, name: str) -> dict[str, Any]:
-        raise NotImplementedError
-
-    async def status(self) -> Status:
-        raise NotImplementedError
-
-    async def _operation(self, name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
-        raise NotImplementedError
-
     async def close(self) -> None:
-        """End the retries of lock releases, as a real store does."""
-        await self._background.drain()
+        await self._lifetime.end(self.context.background)
 
 
 class Worker:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any
 
 from neumann.client.client import Client
-from neumann.client.contact import Contact
-from neumann.client.urgent import UrgentContact
+from neumann.client.rpc.contact import Contact, Hello
+from neumann.client.rpc.urgent import UrgentContact
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from tests.campaigns.sim.interfaces import SimEntropy
 from tests.campaigns.sim.keeping import watch
@@ -31,11 +31,12 @@ class SimClient(Client):
         self.world, self.name = world, name
         self.random = world.random(name)
         self.net = world.network.door(None, name)
-        self._entropy = SimEntropy(self.random)
-        self._wall_ns = lambda: round(world.loop.time() * 1e9)
-        self.random.shuffle(self._cluster.addresses)
-        contact = self._contacts[asyncio.get_running_loop()] = _Contact(self)
-        self._urgent[contact] = _UrgentContact(self)
+        self.transport.context.entropy = SimEntropy(self.random)
+        self.transport.context.monotonic_s = world.loop.time
+        self.transport.context.wall_ns = lambda: round(world.loop.time() * 1e9)
+        self.random.shuffle(self.transport.cluster.addresses)
+        contact = self.transport._contacts[asyncio.get_running_loop()] = _Contact(self)
+        self.transport._urgent[contact] = _UrgentContact(self)
 
     async def send(self, address: str, method: str, params: Sequence[object]) -> Any:
         """One request. During faults, the connection may break while a write is on its way."""
@@ -52,7 +53,7 @@ class SimClient(Client):
 
 
 class _Link:
-    """See neumann.client.link.Link."""
+    """See neumann.client.rpc.link.Link."""
 
     def __init__(self, client: SimClient, address: str, hello: dict[str, Any]) -> None:
         self.transport: object = self
@@ -70,7 +71,7 @@ class _Link:
 
 class _Contact(Contact):
     def __init__(self, client: SimClient) -> None:
-        super().__init__(client._cluster, client._timeout_s)
+        super().__init__(client.transport.cluster, client.transport.context.timeout_s)
         self._client = client
 
     async def _hello(self, address: str, reasons: list[str]) -> Any:
@@ -79,7 +80,7 @@ class _Contact(Contact):
         except (Unavailable, OutcomeUnknown) as error:
             reasons.append(f"{address}: {error.message}")
             return None
-        return _Link(self._client, address, hello), hello
+        return Hello(_Link(self._client, address, hello), hello)
 
 
 class _UrgentContact(_Contact, UrgentContact):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from neumann.format import command
 from neumann.format.limits import SESSION_SERIALS_MAX
 
 _BYTES_MAX = 16 * 1024 * 1024
@@ -35,7 +36,8 @@ class Session:
             except asyncio.CancelledError:
                 self._wake()  # this caller may have been the one to wake up
                 raise
-        serial, self._next = self._next, self._next + 1
+        serial = self._next
+        self._next = self._next + 1
         self._open[serial] = size
         self._bytes += size
         return serial
@@ -57,3 +59,17 @@ class Session:
         if self._open and self._bytes + size > _BYTES_MAX:
             return False
         return self._next - next(iter(self._open), self._next) < SESSION_SERIALS_MAX
+
+
+def encode_in_session(plain: command.Command, session: int, serial: int) -> bytes:
+    """Encode a command with this session and serial."""
+    code, table, key, condition, _, _, payload = plain
+    return command.encode((code, table, key, condition, session, serial, payload))
+
+
+def bytes_in(plain: command.Command) -> int:
+    """Return the size of a command's values."""
+    *_, payload = plain
+    if isinstance(payload, list | tuple):
+        return sum(len(packed) for _, _, _, _, packed in payload if packed is not None)
+    return len(payload or b"")

@@ -13,10 +13,11 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-from neumann.client.link import Link
-from neumann.client.session import Session
+from neumann.client.lifetime import Lifetime, store_closed
+from neumann.client.rpc.link import Link
+from neumann.client.rpc.session import Session
 from neumann.config import split_address
 from neumann.env import local
 from neumann.env.identity import process_id
@@ -47,6 +48,13 @@ class Cluster:
         return rpc.PROTOCOL_VERSION, self.credentials.token or None, self.cluster_id, self.timeline
 
 
+class Hello(NamedTuple):
+    """A new link, and the node's response to its greeting."""
+
+    link: Link
+    response: dict[str, Any]
+
+
 class Contact:
     """`responded_s` is the time of the last response, or of the first request. `turns` limits the requests in
     flight, so that further ones queue in the client instead of being rejected by the server.
@@ -55,6 +63,8 @@ class Contact:
     def __init__(self, cluster: Cluster, timeout_s: float) -> None:
         self.loop = asyncio.get_running_loop()
         self.process = process_id()
+        self.lifetime = Lifetime()
+        self.is_closed = False
         self.session: Session | None = None
         self.opening = asyncio.Lock()
         self.responded_s = 0.0
@@ -63,6 +73,7 @@ class Contact:
         self._dial_s = min(_DIAL_TIMEOUT_S, timeout_s / 4)
         self._link: Link | None = None
         self._retired: list[Link] = []
+        self._dialing: set[Link] = set()
         self._connecting = asyncio.Lock()
         self._search_s = 0.0
         self._search: asyncio.Task[None] | None = None
@@ -77,13 +88,20 @@ class Contact:
             raise Unavailable(f"no response from the server within {timeout_s:g} s; nothing was sent")
         return deadline
 
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise store_closed()
+
     def close(self) -> None:
+        """Close the connections permanently, which ends the requests in flight."""
+        self.is_closed = True
         if self._search is not None:
             self._search.cancel()
-        for link in (self._link, *self._retired):
+        for link in (self._link, *self._retired, *self._dialing):
             if link is not None:
                 link.close()
-        self._link, self._retired = None, []
+        self._link = None
+        self._retired = []
 
     def leave(self, link: Link) -> None:
         """Send no new requests on this link. It stays open until the pending ones have their responses."""
@@ -110,7 +128,11 @@ class Contact:
             return link
         async with self._connecting:
             if self._link is None or self._link.transport is None:
-                self._link = await self._find()
+                link = await self._find()
+                if self.is_closed:
+                    link.close()
+                    raise store_closed()
+                self._link = link
                 self._search_s = self.loop.time() + _SEARCH_S
             return self._link
 
@@ -121,7 +143,7 @@ class Contact:
         except Unavailable:
             for address in list(self._cluster.addresses):
                 if hello := await self._hello(address, [], must_serve=False):
-                    with closing(hello[0]) as link:
+                    with closing(hello.link) as link:
                         return await link.call("status", ())
             raise
         return None
@@ -150,7 +172,8 @@ class Contact:
             if follower is None:
                 reason = "; ".join(reasons)
                 raise Unavailable(f"no leader found: {reason}", remedy="is a majority running?")
-            chosen, follower = follower, None
+            chosen = follower
+            follower = None
             return chosen
         finally:
             if follower is not None:
@@ -173,27 +196,28 @@ class Contact:
         except BaseException:
             link.close()
             raise
-        if leader is not None and (referred is None or referred[1]["node_id"] != response["leader"]):
+        if leader is not None and (referred is None or referred.response["node_id"] != response["leader"]):
             if referred is not None:
-                referred[0].close()
+                referred.link.close()
             return link
         link.close()
         if referred is None:
             reasons.append(f"{address} knows no leader")
             return None
-        if not referred[0].leads:
-            referred[0].close()
+        if not referred.link.leads:
+            referred.link.close()
             reasons.append(f"{leader} is no longer the leader")
             return None
         if leader not in self._cluster.addresses:
             self._cluster.addresses.append(leader)
-        return referred[0]
+        return referred.link
 
-    async def _hello(
-        self, address: str, reasons: list[str], *, must_serve: bool = True
-    ) -> tuple[Link, dict[str, Any]] | None:
-        cluster, link = self._cluster, Link(address)
+    async def _hello(self, address: str, reasons: list[str], *, must_serve: bool = True) -> Hello | None:
+        self.check_open()
+        cluster = self._cluster
+        link = Link(address)
         context = cluster.credentials.context
+        self._dialing.add(link)
         try:
             async with asyncio.timeout(self._dial_s):
                 if local.is_address(address):
@@ -204,7 +228,7 @@ class Contact:
                 response: dict[str, Any] = await link.call("hello", cluster.greeting())
         except BaseException as error:
             if not must_serve and isinstance(error, Unavailable) and link.transport is not None:
-                return link, {}
+                return Hello(link, {})
             link.close()
             if isinstance(error, OSError | TimeoutError | Unavailable | OutcomeUnknown):
                 text = error.message if isinstance(error, NeumannError) else str(error) or "no response"
@@ -214,8 +238,12 @@ class Contact:
                 reasons.append(f"{address}: {text}")
                 return None
             raise
-        cluster.cluster_id, cluster.timeline = response["cluster_id"], response["timeline"]
+        finally:
+            self._dialing.discard(link)
+        cluster.cluster_id = response["cluster_id"]
+        cluster.timeline = response["timeline"]
         if not local.is_address(address):
             cluster.members = [one for one in response["members"].values() if one]
-        link.leader, link.leads = response["leader"], response["leader"] == response["node_id"]
-        return link, response
+        link.leader = response["leader"]
+        link.leads = response["leader"] == response["node_id"]
+        return Hello(link, response)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from neumann.client.contact import Cluster, Contact
-from neumann.client.link import Link
+from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc.link import Link
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 
 _PROBE_S = 0.25
@@ -69,7 +69,8 @@ class UrgentContact(Contact):
         with suppress(NeumannError):  # from here, a member's address may lead to something else
             if (hello := await self._hello(address, [])) is None:
                 return
-            link, current = hello[0], self._link
+            link = hello.link
+            current = self._link
             if not link.leader or (current and current.transport and current.leader == link.leader):
                 link.close()
                 return

@@ -1,0 +1,60 @@
+"""The settings, clocks and in-memory state that the components of one store share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from neumann.client.background import Background
+from neumann.env.clock import RealClock, RealEntropy
+from neumann.env.interfaces import Entropy
+from neumann.format.times import NS_PER_S
+
+T = TypeVar("T")
+POLL_S = 5.0
+"""The longest time for which a node holds a long poll."""
+
+
+def monotonic_s() -> float:
+    return RealClock.monotonic_ns() / NS_PER_S
+
+
+class Context:
+    """Each transport has one. The simulation replaces its clocks and its entropy."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.poll_s = POLL_S
+        self.encryption_key_file = ""
+        self.entropy: Entropy = RealEntropy()
+        self.monotonic_s: Callable[[], float] = monotonic_s
+        self.wall_ns: Callable[[], int] = RealClock.wall_ns
+        self.background = Background()
+        self.starting_watches: list[Callable[[], Awaitable[int]]] = []
+        self._last_ns = 0
+        self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()
+
+    async def await_watches(self) -> None:
+        """Wait until the new watches of this store have started, so that they include the next write."""
+        for started in self.starting_watches.copy():
+            await started()
+
+    def share(self, name: Hashable, new: T) -> T:
+        """Return the object of this type and name that another task of this event loop uses, or `new`."""
+        return cast("T", self._in_use.setdefault((asyncio.get_running_loop(), type(new), name), new))
+
+    def jitter_s(self, longest_s: float) -> float:
+        """Return a random pause below `longest_s`."""
+        return self.entropy.randrange(1000) / 1000 * longest_s
+
+    def now_ns(self) -> int:
+        """Return a strictly increasing wall time, so that the jobs of one store keep their order.
+
+        It does follow a large step back. Otherwise a clock that was once ahead would stop it."""
+        now_ns = self.wall_ns()
+        if now_ns <= self._last_ns < now_ns + NS_PER_S:
+            now_ns = self._last_ns + 1
+        self._last_ns = now_ns
+        return now_ns

@@ -1,0 +1,122 @@
+"""The time from the opening of a store to its `close`.
+
+A call that makes several requests keeps the lifetime in which it began. So it ends at `close`, even if a
+later call opens the store again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from neumann.client.background import Background
+from neumann.env.identity import process_id
+from neumann.errors import NeumannError, Unavailable
+
+_INTERRUPT_S = 1.0
+
+
+def store_closed() -> Unavailable:
+    """Return the error of a call that `close` has ended, or that came after it."""
+    return Unavailable(
+        "this store is not open: it was closed", remedy="open it again", detail={"unusable": True}
+    )
+
+
+@contextmanager
+def keeping(raised: BaseException | None) -> Iterator[None]:
+    """Wrap the `close` that ends a `with` block, so that its error never replaces that of the block."""
+    try:
+        yield
+    except NeumannError as error:
+        if raised is None:
+            raise
+        logging.getLogger("neumann").error("closing the store failed: %s", error)
+        raised.add_note(f"closing the store failed too: {error}")
+
+
+class Lifetime:
+    """Any thread may read its attributes.
+
+    Attributes:
+        has_ended: Whether `close` has begun.
+        may_clean_up: Whether the transport still carries requests, such as the release of a lock.
+        ended_by: The task that called `close`.
+    """
+
+    def __init__(self) -> None:
+        self.has_ended = False
+        self.may_clean_up = True
+        self.ended_by: asyncio.Task[Any] | None = None
+        self._waits: dict[_Wait, None] = {}  # A dict is ordered, which keeps a simulation repeatable.
+
+    def check(self) -> None:
+        """Raise Unavailable if the store was closed."""
+        if self.has_ended:
+            raise store_closed()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Run a block that `close` cancels. It then raises Unavailable, so it must undo its writes."""
+        wait = _Wait()
+        cancellations = wait.task.cancelling()
+        self._waits[wait] = None
+        try:
+            self.check()
+            yield
+        except asyncio.CancelledError:
+            if wait.is_interrupted and wait.task.cancelling() <= cancellations + 1:
+                raise store_closed() from None
+            raise
+        finally:
+            del self._waits[wait]
+            wait.finish()
+
+    async def end(self, background: Background) -> None:
+        """Interrupt all waits, and give those of this event loop a few seconds to clean up."""
+        self.ended_by = asyncio.current_task()
+        self.has_ended = True
+        interrupted = []
+        for wait in self._waits.copy():
+            if wait.process != process_id():
+                continue
+            if wait.loop is asyncio.get_running_loop():
+                wait.interrupt()
+                interrupted.append(wait.finished)
+            else:
+                with suppress(RuntimeError):  # That loop is closed, so its task never runs again.
+                    wait.loop.call_soon_threadsafe(wait.interrupt)
+        try:
+            await asyncio.sleep(0)  # Calls that are already scheduled belong to this lifetime.
+            if interrupted:
+                await asyncio.wait(interrupted, timeout=_INTERRUPT_S)
+            await background.drain()
+        finally:
+            self.may_clean_up = False
+            background.cancel()
+
+
+class _Wait:
+    """A task inside `Lifetime.waiting`."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.task = task
+        self.loop = task.get_loop()
+        self.process = process_id()
+        self.finished: asyncio.Future[None] = self.loop.create_future()
+        self.is_interrupted = False
+
+    def interrupt(self) -> None:
+        if not self.finished.done() and not self.is_interrupted:
+            self.is_interrupted = True
+            self.task.cancel()
+
+    def finish(self) -> None:
+        if self.is_interrupted:
+            self.task.uncancel()
+        self.finished.set_result(None)

@@ -1,0 +1,43 @@
+"""Waiting until acknowledged writes are in the repository or the archive."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from neumann.client.arguments import seconds
+from neumann.client.transport import Transport
+from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
+
+_RETRY_S = 0.05
+
+
+async def wait_protected(transport: Transport, timeout_s: float) -> None:
+    inputs: dict[str, object] = {}
+    problem = "the leader has not confirmed the upload"
+    with transport.lifetime().waiting(), suppress(TimeoutError):
+        async with asyncio.timeout(seconds("timeout_s", timeout_s)):
+            while True:
+                try:
+                    reply = await transport.request("op.wait_protected", (inputs,))
+                except (Unavailable, OutcomeUnknown) as error:
+                    if not inputs and isinstance(error, Unavailable):
+                        raise  # as any call does, for example on a closed store
+                    problem = error.message
+                    await asyncio.sleep(_RETRY_S)
+                    continue
+                except (BadInput, Forbidden) as error:
+                    if isinstance(error, Forbidden) and "role" in error.detail:
+                        raise  # earlier releases send no detail
+                    raise RefusedByState(
+                        f"the node is too old for wait_protected: {error.message}",
+                        remedy="upgrade every node to release 0.4.0 or later",
+                    ) from error
+                if not reply["problem"]:
+                    return
+                inputs = {"index": reply["index"]}
+                problem = reply["problem"]
+    raise Unavailable(
+        f"the writes are not known to be in the repository after {timeout_s:g} s: {problem}",
+        remedy="the upload continues: wait again, or see the problems in status()",
+    )

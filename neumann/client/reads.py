@@ -1,0 +1,151 @@
+"""Reading rows through a transport."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from neumann.client import arguments
+from neumann.client.arguments import text
+from neumann.client.lifetime import Lifetime
+from neumann.client.rows import Row, row_of
+from neumann.client.transport import Transport
+from neumann.errors import Unavailable
+from neumann.format.command import unpack_value
+
+PAGE_ROWS = 1000
+READY_ROW = "neumann", "ready"
+"""The row that `wait_ready` reads. It is not cached, because that would hide a node that hangs."""
+NEXT = "\x01"
+"""A key with this suffix is the next possible key, because no key contains a NUL."""
+_READS_AT_ONCE = 250
+_READY_POLL_S = 0.05
+
+
+class Page(NamedTuple):
+    """Each row is (key, packed value, revision, time_ns). `cursor` is where the next page begins, or ""."""
+
+    rows: Sequence[tuple[str, bytes, int, int]]
+    cursor: str
+
+
+async def get(transport: Transport, table: str, key: str) -> Row | None:
+    """Read one row linearizably."""
+    return row_of(table, key, await transport.read(table, key, False))
+
+
+async def get_many(transport: Transport, table: str, keys: Iterable[str], stale: bool) -> list[Row | None]:
+    table = text("table", table)
+    addresses = [(table, text("a key", key)) for key in arguments.items("keys", keys)]
+    lifetime = transport.lifetime()
+    lifetime.check()
+    rows = []
+    for start in range(0, len(addresses), _READS_AT_ONCE):
+        some = addresses[start : start + _READS_AT_ONCE]
+        versions = await transport.read_many(some, stale)
+        lifetime.check()
+        for (_, key), version in zip(some, versions, strict=True):
+            rows.append(row_of(table, key, version))
+    return rows
+
+
+async def read_page(
+    transport: Transport,
+    table: str,
+    *,
+    start: str = "",
+    stop: str = "",
+    prefix: str = "",
+    limit: int = PAGE_ROWS,
+    reverse: bool = False,
+    stale: bool = False,
+) -> Page:
+    """Read up to `limit` rows from one consistent view."""
+    return Page(*await transport.request("scan", (table, start, stop, prefix, limit, reverse, stale)))
+
+
+class Scan:
+    """The pages of one scan. With a `lifetime`, it does not continue after `close`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+        lifetime: Lifetime | None = None,
+    ) -> None:
+        self._transport = transport
+        self._table = text("table", table)
+        self._prefix = text("prefix", prefix)
+        self._start, self._stop = scan_bounds(start, stop, after, reverse)
+        self._remaining = arguments.count("limit", limit)
+        self._reverse = bool(reverse)
+        self._stale = bool(stale)
+        self._lifetime = lifetime
+        self.is_done = self._remaining is not None and self._remaining <= 0
+
+    async def __aiter__(self) -> AsyncIterator[Row]:
+        while not self.is_done:
+            for row in await self.next_page():
+                yield row
+
+    async def next_page(self) -> Iterator[Row]:
+        if self._lifetime is not None:
+            self._lifetime.check()
+        page = await read_page(
+            self._transport,
+            self._table,
+            start=self._start,
+            stop=self._stop,
+            prefix=self._prefix,
+            limit=min(self._remaining or PAGE_ROWS, PAGE_ROWS),
+            reverse=self._reverse,
+            stale=self._stale,
+        )
+        if self._reverse:
+            self._stop = page.cursor
+        else:
+            self._start = page.cursor
+        if self._remaining is not None:
+            self._remaining -= len(page.rows)
+        self.is_done = not page.cursor or self._remaining == 0
+        return (
+            Row(self._table, key, unpack_value(packed), revision, time_ns)
+            for key, packed, revision, time_ns in page.rows
+        )
+
+
+def scan_bounds(start: str, stop: str, after: str, reverse: bool) -> tuple[str, str]:
+    """Return `start` and `stop`, narrowed to the keys that follow `after` in the direction of the scan."""
+    start = text("start", start)
+    stop = text("stop", stop)
+    after = text("after", after)
+    if not after:
+        return start, stop
+    if reverse:
+        return start, min(stop or after, after)
+    return max(start, after + NEXT), stop
+
+
+async def wait_ready(transport: Transport, wait_s: float) -> None:
+    """Wait until a linearizable read succeeds."""
+    error = Unavailable(f"the store is not ready after {wait_s} s", remedy="is a majority running?")
+    with transport.lifetime().waiting(), suppress(TimeoutError):
+        async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):
+            while True:
+                try:
+                    await transport.read(*READY_ROW, False)
+                    return
+                except Unavailable as caught:
+                    error = caught
+                await asyncio.sleep(_READY_POLL_S)
+    raise error

@@ -1,0 +1,9 @@
+"""The RPC connection of a client.
+
+transport.py  `RpcTransport`, which limits and retries requests
+contact.py    finds the leader, for one event loop
+session.py    makes retried writes idempotent
+link.py       one connection
+urgent.py     the connection that renews and releases leases
+blocking.py   the connection that the threads of a sync store use directly
+"""

@@ -1,0 +1,168 @@
+"""The fast path of a sync client: the calling thread sends the request itself, without a thread switch.
+
+Each request has one attempt here. Finding the leader and retrying stay with the `RpcTransport` in the event
+loop, which continues a write with the same session and serial.
+
+A store has one blocking connection. Concurrent threads go through the event loop, where their requests are
+batched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from typing import Any, Protocol, TypeVar
+
+from neumann.client.context import monotonic_s
+from neumann.client.rpc.link import Link
+from neumann.client.rpc.session import bytes_in, encode_in_session
+from neumann.client.rpc.transport import ATTEMPT_S, RETRIED, RpcTransport, Write, outcome_unknown
+from neumann.client.transport import Scanned
+from neumann.env.blocking_connection import BlockingConnection, is_from_signal_handler
+from neumann.env.loop_thread import LoopThread
+from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
+from neumann.format import command
+from neumann.machine.outcome import Outcome, index_of
+
+T = TypeVar("T")
+_BYTES_MAX = 256 * 1024
+"""Larger writes gain nothing here, and count against the client's limit on bytes in flight."""
+_CONNECT_AGAIN_S = 10.0
+_CONTENDED_S = 0.02
+"""For this long after two threads met here, all use the event loop. Bypassing their batches slows them."""
+
+
+class Run(Protocol):
+    """Runs a coroutine in the transport's event loop, and blocks until it has ended."""
+
+    def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
+
+
+class BlockingLink:
+    """A second connection to the node that the transport uses, with a session of its own."""
+
+    def __init__(self, transport: RpcTransport, thread: LoopThread) -> None:
+        self._transport = transport
+        self._thread = thread
+        self._session = 0
+        self._serial = 0
+        self._link = Link()
+        self._connection: BlockingConnection | None = None
+        self._connect_at_s = 0.0
+        self._contended_s = 0.0
+        self._users: set[object] = set()
+        """A caller that adds itself and is the only one owns the link. Ctrl-C could leave a lock held."""
+
+    def request(self, method: str, params: Sequence[Any], run: Run) -> Any:
+        """Send a request that may be repeated, and return its result."""
+        user = object()
+        try:
+            if self._acquire(user):
+                return self._request(method, params, run)
+        finally:
+            self._users.discard(user)
+        return run(self._transport.request(method, params))
+
+    def commit(self, plain: command.Command, scanned: Scanned | None, run: Run) -> int:
+        """Apply a command once, and return its index."""
+        user = object()
+        while bytes_in(plain) <= _BYTES_MAX:
+            try:
+                if not self._acquire(user):
+                    break
+                if not self._session:  # This may change the node, so the link is acquired again.
+                    self._serial = 0
+                    self._session = index_of(*self._request("write", (command.encode_open(),), run))
+                elif (index := self._commit_in_session(plain, scanned, run)) is not None:
+                    return index
+            finally:
+                self._users.discard(user)
+        return run(self._transport.commit(plain, scanned))
+
+    def close(self) -> None:
+        """Close the connection. A call in flight ends without its response."""
+        connection = self._connection
+        self._connection = None
+        if connection is not None and self._thread.is_alive:
+            connection.interrupt()
+
+    def _acquire(self, user: object) -> bool:
+        """Return False if this request must use the event loop. Always discard `user` afterwards."""
+        now_s = monotonic_s()
+        if now_s - self._contended_s < _CONTENDED_S or not self._thread.is_alive or self._thread.is_current:
+            return False
+        link = self._transport.link_to_follow(self._thread.loop)
+        if link is None or (link is self._link and not self._connection and now_s < self._connect_at_s):
+            return False
+        self._users.add(user)
+        if len(self._users) > 1:
+            self._contended_s = now_s
+            return False
+        if link is not self._link:
+            self._connection = None
+            self._link = link
+        return True
+
+    def _request(self, method: str, params: Sequence[Any], run: Run) -> Any:
+        begun_s = monotonic_s()
+        try:
+            return self._attempt(method, self._transport.complete(method, params), begun_s)
+        except NeumannError as error:
+            if error.code not in RETRIED:
+                raise
+        return run(self._transport.request_again(self._last_link, monotonic_s() - begun_s, method, params))
+
+    def _commit_in_session(self, plain: command.Command, scanned: Scanned | None, run: Run) -> int | None:
+        """Return None if the session had expired, and nothing was written."""
+        self._serial += 1
+        write = Write(encode_in_session(plain, self._session, self._serial), scanned)
+        begun_s = monotonic_s()
+        try:
+            index, outcome = self._attempt(*write.request(), begun_s)
+        except NeumannError as error:
+            if error.code not in RETRIED:
+                raise
+            write.is_in_doubt = isinstance(error, OutcomeUnknown)
+            index, outcome = self._write_again(write, begun_s, run)
+        if outcome == Outcome.SESSION_EXPIRED:
+            self._session = 0
+            if not write.is_in_doubt:
+                return None
+        return index_of(index, outcome)
+
+    def _write_again(self, write: Write, begun_s: float, run: Run) -> tuple[int, int]:
+        try:
+            return run(self._transport.write_again(self._last_link, monotonic_s() - begun_s, write))
+        except Unavailable as error:  # It would promise that nothing was written.
+            if write.is_in_doubt:
+                raise outcome_unknown(error) from error
+            raise
+
+    @property
+    def _last_link(self) -> Link | None:
+        """The transport's link to the node that got the last request, or None if that was not sent."""
+        return self._link if self._connection is not None else None
+
+    def _attempt(self, method: str, params: Sequence[Any], begun_s: float) -> Any:
+        """Raise Unavailable if the request was not sent, and OutcomeUnknown if it had no response."""
+        timeout_s = self._transport.context.timeout_s
+        wait_s = min(ATTEMPT_S, timeout_s / 2)
+        deadline_s = begun_s + timeout_s - wait_s  # The last wait must start by then.
+        connection = self._connection
+        if connection is None or not connection.is_usable:
+            self._connect_at_s = monotonic_s() + _CONNECT_AGAIN_S
+            self._connection = None
+            connection = self._connection = self._connect(wait_s, deadline_s)
+        return connection.call(method, params, deadline_s)
+
+    def _connect(self, wait_s: float, deadline_s: float) -> BlockingConnection:
+        cluster = self._transport.cluster
+        try:
+            connection = BlockingConnection(self._link.address, cluster.credentials.context, wait_s)
+            hello = connection.call("hello", cluster.greeting(), deadline_s)
+        except (OSError, NeumannError) as error:  # The ordinary path reports it, if it is affected too.
+            if is_from_signal_handler(error):
+                raise
+            raise Unavailable(f"no second connection: {error}") from None
+        if not hello.get("has_spare_connections"):
+            raise Unavailable("the node has no connection to spare, or is of a release before 0.4.0")
+        return connection

@@ -1,0 +1,99 @@
+"""One connection to a server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, cast
+
+import msgpack
+
+from neumann.errors import NeumannError, OutcomeUnknown, TooLarge, Unavailable
+from neumann.format import rpc
+from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
+
+
+class Link(asyncio.Protocol):
+    """Sends requests, and resolves each one's future with its response. `transport` is None while down.
+
+    `leader` is the leader that the server reported, and `leads` whether that is the server itself.
+    """
+
+    def __init__(self, address: str = "") -> None:
+        self.address = address
+        self.transport: asyncio.Transport | None = None
+        self.leads = False
+        self.leader = ""
+        self._unpacker = rpc.new_unpacker()
+        self._calls: dict[int, asyncio.Future[Any]] = {}
+        self._outbox: list[bytes] = []
+        self._next_id = 1
+        self._is_retired = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport = None
+        self._fail(OutcomeUnknown("the connection was lost before the response arrived"))
+
+    def _fail(self, error: NeumannError) -> None:
+        calls = self._calls
+        self._calls = {}
+        for future in calls.values():
+            if not future.done():
+                future.set_exception(error)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            self._unpacker.feed(data)
+            for _, call_id, error, result in self._unpacker:
+                future = self._calls.pop(call_id, None)
+                if future is None or future.done():
+                    continue
+                if error is None:
+                    future.set_result(result)
+                else:
+                    future.set_exception(rpc.error_from_wire(error))
+            if self._is_retired:
+                self.retire()
+        except (ValueError, TypeError, msgpack.UnpackException):
+            self._fail(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
+            self.close()
+
+    def call(self, method: str, params: Sequence[object]) -> asyncio.Future[Any]:
+        """Send a request. All requests of one loop iteration are sent in a single write."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Any] = loop.create_future()
+        if self.transport is None:
+            future.set_exception(Unavailable("not connected"))
+            return future
+        call_id = self._next_id
+        self._next_id = self._next_id + 1
+        packed = rpc.pack((rpc.REQUEST, call_id, method, params))
+        if len(packed) > RPC_MESSAGE_BYTES_MAX:
+            future.set_exception(
+                TooLarge(f"request of {len(packed)} bytes; the limit is {RPC_MESSAGE_BYTES_MAX}")
+            )
+            return future
+        self._calls[call_id] = future
+        if not self._outbox:
+            loop.call_soon(self._flush)
+        self._outbox.append(packed)
+        return future
+
+    def _flush(self) -> None:
+        outbox = self._outbox
+        self._outbox = []
+        if self.transport is not None:
+            self.transport.write(b"".join(outbox))
+
+    def retire(self) -> None:
+        """Close the connection as soon as no call is pending on it. No new request may follow."""
+        self._is_retired = True
+        if all(future.done() for future in self._calls.values()):
+            self.close()
+
+    def close(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()  # an orderly TLS shutdown waits for the server, and may outlive the loop

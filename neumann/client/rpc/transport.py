@@ -1,0 +1,366 @@
+"""`RpcTransport`: the transport of a client.
+
+The client sends requests to the leader and follows leader changes (contact.py). Until `timeout_s` it retries
+reads, and requests that certainly had no effect.
+
+Each write carries a session id and a serial number (Raft thesis 6.3), and the cluster applies each serial
+once. So the client also retries a write whose outcome it does not know, and raises OutcomeUnknown only at the
+timeout. At most SESSION_SERIALS_MAX writes are in flight. Further ones queue in the client, and time out only
+when the server has not responded to any request for `timeout_s`.
+
+A rejection (Paused, BackPressure, DiskFull) means that nothing was written, and is raised immediately. After
+an attempt without a response it proves nothing about that attempt, so the client keeps retrying.
+
+The leader does not log that it refused a transaction's commit, or a command above its own limits. After an
+attempt without a response, that attempt may still pass later. So the client then sends a command that cannot
+succeed, with the same serial: whichever is first in the log decides.
+
+The client pins the cluster id and the timeline of the first response. If they change, it raises WrongHistory
+or TimelineChanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, cast
+
+from neumann.client import arguments
+from neumann.client.context import POLL_S, Context
+from neumann.client.lifetime import Lifetime
+from neumann.client.row_cache import NO_CACHE, RowCache, Version
+from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc.link import Link
+from neumann.client.rpc.session import Session, bytes_in, encode_in_session
+from neumann.client.rpc.urgent import UrgentContact
+from neumann.client.transport import Scanned, Transport
+from neumann.config import split_address
+from neumann.env import local
+from neumann.env.identity import process_id
+from neumann.env.tls import Credentials
+from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unauthorized, Unavailable
+from neumann.format import command
+from neumann.format.command import EXPIRY_LEVEL, Command
+from neumann.machine.outcome import Outcome, index_of
+
+ATTEMPT_S = 2.0
+"""The timeout of one attempt at a write or a quick request. A dead machine does not close the connection."""
+_QUICK = ("get", "validate", "watch")
+_RETRY_S = 0.05
+_NOT_DONE = ("unavailable", "not_leader")
+"""Errors that a leader change resolves. All others are raised to the caller."""
+RETRIED = (*_NOT_DONE, "outcome_unknown")
+_VOID = command.batch([(command.CHECK, "neumann", "void", (command.REVISION, 0), None)])
+"""A command that always fails, because no row has revision 0."""
+
+
+@dataclass(slots=True)
+class Write:
+    """An encoded command with a session. It is in doubt once an attempt has ended without a response."""
+
+    raw: bytes
+    scanned: Scanned | None = None
+    is_in_doubt: bool = False
+    is_void: bool = False
+
+    def request(self) -> tuple[str, tuple[object, ...]]:
+        """Return the RPC method and its parameters."""
+        if self.scanned is None:
+            return "write", (self.raw,)
+        return "write_if", (self.raw, self.scanned.since, self.scanned.spans)
+
+    def make_void(self) -> None:
+        """Replace the command with one that cannot succeed, and keep its serial."""
+        self.raw = command.with_session(command.encode(_VOID), *command.session_of(self.raw))
+        self.scanned = None
+        self.is_void = True
+
+
+class RpcTransport(Transport):
+    """Works in any event loop, with one `Contact` for each. `known_level` is the last feature level seen."""
+
+    def __init__(
+        self, addresses: Sequence[str], timeout_s: float, credentials: Credentials | None = None
+    ) -> None:
+        if not addresses:
+            raise BadInput("no address to connect to", remedy='neumann.connect("host:7878,host:7878")')
+        for address in addresses:
+            if not local.is_address(address):
+                split_address(address)
+        self.cluster = Cluster(list(addresses), credentials=credentials or Credentials())
+        self.context = Context(arguments.seconds("timeout_s", timeout_s))
+        self.context.poll_s = min(POLL_S, timeout_s / 3)
+        self.known_level = 1
+        self._contacts: dict[asyncio.AbstractEventLoop, Contact] = {}
+        self._urgent: dict[Contact, UrgentContact] = {}
+
+    # --- opening and closing ---------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Wait for a leader until `timeout_s`. The servers may still be starting."""
+        contact = self._here()
+        error = Unavailable(f"no node responded within {self.context.timeout_s:g} s")
+        try:
+            async with asyncio.timeout_at(self._deadline()):
+                while not contact.is_closed:
+                    try:
+                        await contact.link()
+                        return
+                    except Unavailable as caught:
+                        error = caught
+                    await asyncio.sleep(_RETRY_S)
+        except TimeoutError:
+            raise error from None
+        raise error
+
+    def lifetime(self) -> Lifetime:
+        return self._here().lifetime
+
+    async def close(self) -> None:
+        """End the calls of this event loop, and close its connections. A later call connects again."""
+        contact = self._here()
+        try:
+            await contact.lifetime.end(self.context.background)
+        finally:
+            self._disconnect(contact)
+
+    def _disconnect(self, contact: Contact) -> None:
+        contact.close()
+        if urgent := self._urgent.pop(contact, None):
+            urgent.close()
+
+    def _here(self) -> Contact:
+        """Return the contact of the running event loop. A request keeps it for all of its attempts."""
+        loop = asyncio.get_running_loop()
+        previous = self._contacts.get(loop)
+        if previous is not None:
+            if previous.process != process_id():  # In the parent's session, a write would pass for a retry.
+                raise Unavailable(
+                    "this event loop used the store before a fork",
+                    remedy="create a new event loop in the child",
+                    detail={"unusable": True},
+                )
+            if not previous.is_closed:
+                return previous
+        contact = Contact(self.cluster, self.context.timeout_s)
+        contact.session = previous.session if previous else None
+        # Other threads change these dicts too, so each step is a single operation.
+        self._contacts[loop] = contact
+        for other in self._contacts.copy().values():
+            if other.loop.is_closed():
+                self._contacts.pop(other.loop, None)
+                self._urgent.pop(other, None)
+        return contact
+
+    def _deadline(self) -> float:
+        return asyncio.get_running_loop().time() + self.context.timeout_s
+
+    # --- requests --------------------------------------------------------------------------------
+
+    async def read(self, table: str, key: str, stale: bool) -> Version:
+        return cast("Version", await self._request_in_turn(self._here(), "get", (table, key, stale)))
+
+    async def feature_level(self) -> int:
+        if self.known_level < EXPIRY_LEVEL:  # It rises when the last node is upgraded.
+            hello = await self.request("hello", self.cluster.greeting())
+            self.known_level = hello.get("feature_level", 1)
+        return self.known_level
+
+    async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
+        params = self.complete(method, params)
+        if wait_s:  # Long polls bypass the limiter, or idle watchers would block all other calls.
+            return await self._send(self._here(), method, params, self._deadline(), wait_s + ATTEMPT_S)
+        return await self._request_in_turn(self._here(), method, params)
+
+    def complete(self, method: str, params: Sequence[Any]) -> Sequence[Any]:
+        """Add the pinned timeline to the parameters of a watch, so that a restore ends it."""
+        return (*params, self.cluster.timeline or "") if method == "watch" else params
+
+    async def _request_in_turn(
+        self, contact: Contact, method: str, params: Sequence[Any], spent_s: float = 0.0
+    ) -> Any:
+        """Send a request within the limit on concurrent ones."""
+        begun_s = contact.loop.time() - spent_s
+        async with contact.turns:
+            deadline = contact.deadline(begun_s, self.context.timeout_s)
+            attempt_s = ATTEMPT_S if method in _QUICK else math.inf
+            response = await self._send(contact, method, params, deadline, attempt_s)
+            contact.responded_s = contact.loop.time()
+            return response
+
+    async def _send(
+        self, contact: Contact, method: str, params: Sequence[Any], deadline: float, attempt_s: float
+    ) -> Any:
+        """Send a request to the leader, and retry it while that is safe.
+
+        Without a response in `attempt_s`, look for the leader again. That timeout then doubles, because the
+        leader may only be slow."""
+        is_admin = method.startswith("admin.")
+        while True:
+            link = None
+            try:
+                async with asyncio.timeout_at(deadline) as limit:
+                    if method == "status" and (report := await contact.status_without_leader()):
+                        return report
+                    link = await contact.link()
+                    limit.reschedule(min(deadline, contact.loop.time() + attempt_s))
+                    if is_admin and not link.leads:  # A follower forwards it only under its plain name.
+                        (inputs,) = params
+                        return await link.call(method.removeprefix("admin."), tuple(inputs.values()))
+                    return await link.call(method, params)
+            except TimeoutError:
+                if link is not None:
+                    contact.leave(link)  # Its machine may be dead.
+                if not is_admin and contact.loop.time() + _RETRY_S < deadline:
+                    attempt_s *= 2
+                    continue
+                may_be_done = is_admin and link is not None
+                text = f"no response to {method} within {self.context.timeout_s:g} s"
+                raise (OutcomeUnknown if may_be_done else Unavailable)(text) from None
+            except asyncio.CancelledError:
+                if link is not None and method == "query":
+                    contact.leave(link)  # The server ends a query when its connection ends.
+                raise
+            except (Unavailable, OutcomeUnknown) as error:
+                if is_admin and isinstance(error, OutcomeUnknown):
+                    raise
+                contact.check_open()
+                if error.code not in RETRIED or contact.loop.time() + _RETRY_S >= deadline:
+                    raise
+                if link is not None:
+                    contact.leave(link)
+                await asyncio.sleep(_RETRY_S)
+
+    # --- writes ----------------------------------------------------------------------------------
+
+    async def commit(self, plain: Command, scanned: Scanned | None = None) -> int:
+        """Commit a command in the session of this event loop, which limits the writes in flight.
+
+        If the session had expired before the first attempt, nothing was written, and a new one is used."""
+        contact = self._here()
+        if self.context.starting_watches:
+            await self.context.await_watches()
+        begun_s = contact.loop.time()
+        while True:
+            session = contact.session or await self._open_session(contact, begun_s)
+            serial = await session.take(bytes_in(plain))
+            try:
+                write = Write(encode_in_session(plain, session.id, serial), scanned)
+                deadline = contact.deadline(begun_s, self.context.timeout_s)
+                index, outcome = await self._until_known(contact, write, deadline)
+            finally:
+                session.end(serial)
+            if outcome == Outcome.SESSION_EXPIRED and contact.session is session:
+                contact.session = None
+            if outcome != Outcome.SESSION_EXPIRED or write.is_in_doubt:
+                return index_of(index, outcome)
+
+    async def commit_urgently(self, plain: Command) -> int:
+        contact = self._here()
+        if contact not in self._urgent:
+            self._urgent[contact] = UrgentContact(self.cluster, self.context.timeout_s)
+        return index_of(*await self._urgent[contact].write(command.encode(plain)))
+
+    async def write(self, raw: bytes) -> int:
+        """Commit an encoded command, in its own session if it has one."""
+        plain = command.decode(arguments.encoded_command(raw))
+        if len(plain) != len(_VOID):
+            raise BadInput(f"a command has {len(_VOID)} fields, not {len(plain)}")
+        *_, session, serial, _ = plain
+        if not session and not serial:
+            return await self.commit(plain)
+        contact = self._here()
+        await self.context.await_watches()
+        begun_s = contact.loop.time()
+        async with contact.turns:
+            deadline = contact.deadline(begun_s, self.context.timeout_s)
+            return index_of(*await self._until_known(contact, Write(raw), deadline))
+
+    async def _open_session(self, contact: Contact, begun_s: float) -> Session:
+        async with contact.opening:
+            if contact.session is None:
+                contact.deadline(begun_s, self.context.timeout_s)
+                index, outcome = await self._request_in_turn(contact, "write", (command.encode_open(),))
+                contact.session = Session(index_of(index, outcome))
+            return contact.session
+
+    async def _until_known(self, contact: Contact, write: Write, deadline: float) -> tuple[int, int]:
+        """Send a write until there is a response, and return its index and outcome."""
+        loop = contact.loop
+        invalid: BadInput | None = None
+        error: NeumannError
+        while True:
+            link = None
+            try:
+                async with asyncio.timeout_at(deadline):
+                    link = await contact.link()
+                async with asyncio.timeout_at(min(deadline, loop.time() + ATTEMPT_S)):
+                    index, outcome = await link.call(*write.request())
+                    contact.responded_s = loop.time()
+                if invalid is not None and outcome == Outcome.CONDITION_FAILED:
+                    raise invalid
+                return index, outcome
+            except TimeoutError:
+                write.is_in_doubt |= link is not None
+                error = Unavailable(f"no response to a write within {self.context.timeout_s:g} s")
+            except (Unavailable, OutcomeUnknown, Paused) as caught:
+                error = caught
+                write.is_in_doubt |= isinstance(caught, OutcomeUnknown)
+                if not write.is_in_doubt and caught.code not in _NOT_DONE:
+                    raise
+            except NeumannError as caught:
+                if not write.is_in_doubt:
+                    raise
+                if isinstance(caught, Unauthorized):  # A token was revoked between two attempts.
+                    raise type(caught)(
+                        f"{caught.message}; an earlier attempt of this write may have taken effect",
+                        remedy=caught.remedy,
+                        detail={**caught.detail, "outcome_unknown": True},
+                    ) from caught
+                invalid = caught if isinstance(caught, BadInput) else None
+                if write.is_void or not (write.scanned or invalid):
+                    raise
+                write.make_void()
+                continue
+            if link is not None:
+                contact.leave(link)  # Its machine may be dead.
+            if contact.is_closed or loop.time() + _RETRY_S >= deadline:
+                raise outcome_unknown(error) if write.is_in_doubt else error
+            await asyncio.sleep(_RETRY_S)
+
+    # --- for the blocking path (blocking.py) -----------------------------------------------------
+
+    def row_cache(self) -> RowCache:
+        """Return the cache that should keep the response to a get. Any thread may call this."""
+        return NO_CACHE
+
+    def link_to_follow(self, loop: asyncio.AbstractEventLoop) -> Link | None:
+        """Return the link of that loop, if another thread may send requests to the same node."""
+        contact = self._contacts.get(loop)
+        return contact.settled_link if contact is not None else None
+
+    async def request_again(
+        self, failed: Link | None, spent_s: float, method: str, params: Sequence[Any]
+    ) -> Any:
+        """Continue a request whose first attempt has failed at the node of that link."""
+        contact = self._here()
+        contact.responded_s = contact.responded_s or contact.loop.time() - spent_s
+        if failed is not None:
+            contact.leave(failed)
+        return await self._request_in_turn(contact, method, self.complete(method, params), spent_s)
+
+    async def write_again(self, failed: Link | None, spent_s: float, write: Write) -> tuple[int, int]:
+        """Continue a write whose first attempt has failed at the node of that link."""
+        contact = self._here()
+        if failed is not None:
+            contact.leave(failed)
+        return await self._until_known(contact, write, self._deadline() - spent_s)
+
+
+def outcome_unknown(cause: NeumannError) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"the outcome of a write is unknown: {cause.message}",
+        remedy="read the row to see whether it took effect",
+    )

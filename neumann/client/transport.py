@@ -1,0 +1,75 @@
+"""`Transport`: all that a store needs from its node.
+
+client/rpc/transport.py  `RpcTransport` sends requests to a cluster
+embedded/shared.py       `SharedTransport` sends them to a node process, and caches rows
+embedded/in_process.py   `LocalTransport` calls a node in this process
+sync/transport.py        `BlockingTransport` lets a thread without an event loop use one of the others
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+from neumann.client.context import Context
+from neumann.client.lifetime import Lifetime
+from neumann.client.row_cache import MISS, Cached, Version
+from neumann.format.command import Command
+
+Address = tuple[str, str]
+"""The table and the key of a row."""
+
+
+class Scanned(NamedTuple):
+    """The ranges that a transaction has scanned, and an index from before its first scan.
+
+    Each span is (table, start, stop). An empty `stop` is the end of the table."""
+
+    since: int
+    spans: Sequence[tuple[str, str, str]]
+
+
+class Transport(Protocol):
+    """Carries the reads and writes of a store to its node. The caller has checked the arguments."""
+
+    context: Context
+
+    def lifetime(self) -> Lifetime:
+        """Return the lifetime of a call that starts now. The next `close` ends it."""
+
+    def peek(self, table: str, key: str, stale: bool) -> Cached:
+        """Return what `read` would return, or MISS if that needs a request."""
+        return MISS
+
+    async def read(self, table: str, key: str, stale: bool) -> Version:
+        """Return the current version of a row."""
+
+    async def read_many(self, rows: Sequence[Address], stale: bool) -> list[Version]:
+        """Read several rows concurrently."""
+        cached = [self.peek(table, key, stale) for table, key in rows]
+        missing = [row for row, version in zip(rows, cached, strict=True) if version is MISS]
+        if not missing:
+            await asyncio.sleep(0)  # A task that polls cached rows must not starve the others.
+        fetched = iter(await asyncio.gather(*(self.read(table, key, stale) for table, key in missing)))
+        return [next(fetched) if version is MISS else version for version in cached]
+
+    async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
+        """Call a method of `Node.call`. It may be repeated, unless its name starts with `admin.`.
+
+        A long poll passes `wait_s`: how long the node may hold it, at most `context.poll_s`."""
+
+    async def commit(self, plain: Command, scanned: Scanned | None = None) -> int:
+        """Apply a command once, after the store's new watches have started, and return its index.
+
+        ConditionFailed means that a condition does not hold, or that a scanned range has changed. It is
+        final: no copy of the command was applied, or will be."""
+
+    async def commit_urgently(self, plain: Command) -> int:
+        """Send an idempotent command once, ahead of the store's other writes, and return its index."""
+
+    async def feature_level(self) -> int:
+        """Return the feature level that all nodes support (docs/internals/format.md, Versions)."""
+
+    async def close(self) -> None:
+        """End the lifetime, and release the connections or the node."""

@@ -1,0 +1,191 @@
+"""Writing rows through a transport.
+
+`Update` and `Deletion` work in steps, so that each store can run the application's callbacks between them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from neumann.client import arguments, reads
+from neumann.client.arguments import text
+from neumann.client.row_cache import Version
+from neumann.client.rows import Delete, Extend, Operation, Put, batch_of, condition
+from neumann.client.transport import Transport
+from neumann.client.turn import Turn
+from neumann.errors import BadInput, ConditionFailed, NeumannError, TooLarge
+from neumann.format import command
+from neumann.format.command import EXPIRY_TABLE
+from neumann.machine.conditions import COMPARED_MAX, conditions_of, explained
+
+T = TypeVar("T")
+_BACKOFF_S_MAX = 1.0
+_BACKOFF_FACTOR_MAX = 64
+
+
+async def commit(transport: Transport, plain: command.Command) -> int:
+    """Commit a command. If a condition fails, the error reports which one."""
+    try:
+        return await transport.commit(plain)
+    except ConditionFailed as error:
+        conditions = conditions_of(plain)[:COMPARED_MAX]
+        rows: Sequence[Any] = ()
+        if len(conditions) > 1:
+            with suppress(NeumannError):  # The failure is certain, even if it cannot be explained.
+                rows = await transport.read_many([(one.table, one.key) for one in conditions], False)
+        raise explained(error, conditions, rows) from None
+
+
+async def batch(transport: Transport, operations: Iterable[Operation]) -> int:
+    operations = arguments.items("operations", operations)
+    if any(isinstance(op, Put | Extend) and op.expires_in is not None for op in operations):
+        command.check_expiry(await transport.feature_level())
+    return await commit(transport, batch_of(operations))
+
+
+def longest_backoff_s(conflicts: int, attempt_s: float) -> float:
+    """Return the limit of the pause after a conflict. It has a cap because an attempt may span a failover."""
+    factor = min(1 << (conflicts - 1), _BACKOFF_FACTOR_MAX)
+    return min(factor * attempt_s, _BACKOFF_S_MAX)
+
+
+class Update:
+    """The attempts of one `update`. `expires_in` applies to a row that the update creates."""
+
+    def __init__(
+        self, transport: Transport, table: str, key: str, keep_expiry: bool, expires_in: float | None = None
+    ) -> None:
+        self.table = text("table", table)
+        self.key = text("key", key)
+        if expires_in is not None:
+            command.expiry_record(self.table, self.key, expires_in)  # Check it even if the row exists.
+        self._transport = transport
+        self._context = transport.context
+        self._lifetime = transport.lifetime()
+        self._expires_in = expires_in
+        self._record_key = command.expiry_key(self.table, self.key) if keep_expiry else ""
+        self._record: Version = None
+        self._revision: int | None = None
+        self._started_s = 0.0
+        self._conflicts = 0
+
+    async def run(self, function: Callable[[Any], T]) -> T:
+        """Apply the function. The tasks of one event loop take turns, so they do not conflict."""
+        async with self._context.share((self.table, self.key), Turn()):
+            while True:
+                value = arguments.call_plain(function, await self.read())
+                if await self.write(value):
+                    return value
+                await asyncio.sleep(self.backoff_s())
+
+    def adding(self, by: int) -> Callable[[object], int]:
+        """Return the function that makes this update an `increment`."""
+        if isinstance(by, bool) or arguments.count("by", by) is None:
+            raise BadInput(f"by must be an integer, not {by}")
+
+        def add(value: object) -> int:
+            if self._revision is None:
+                return int(by)
+            if type(value) is not int:
+                raise BadInput(
+                    f"{self.table}/{self.key} is not a counter: its value is a {type(value).__name__}",
+                    detail={"table": self.table, "key": self.key},
+                )
+            return value + by
+
+        return add
+
+    async def read(self) -> Any:
+        """Begin an attempt. Return the row's value, or None."""
+        self._lifetime.check()
+        self._started_s = self._context.monotonic_s()
+        row = await reads.get(self._transport, self.table, self.key)
+        if row is None:
+            self._revision = None
+            return None
+        self._revision = row.revision
+        if self._record_key:
+            self._record = await self._transport.read(EXPIRY_TABLE, self._record_key, False)
+        return row.value
+
+    async def write(self, value: Any) -> bool:
+        """Write the value. Return False if the row has changed since `read`."""
+        if value is None:
+            raise BadInput(
+                f"the function for {self.table}/{self.key} returned None; nothing was written",
+                remedy="return the new value, also if the function changes the old one in place",
+            )
+        self._lifetime.check()
+        is_new = self._revision is None
+        if is_new and self._expires_in is not None:
+            command.check_expiry(await self._transport.feature_level())
+            plain = batch_of([Put(self.table, self.key, value, if_absent=True, expires_in=self._expires_in)])
+        elif is_new or not self._record_key:
+            is_same = condition(is_new, self._revision)
+            plain = command.put(self.table, self.key, command.pack_value(value), is_same)
+        else:
+            plain = command.batch(self._keeping_expiry(value))
+        try:
+            await self._transport.commit(plain)
+        except ConditionFailed:
+            self._conflicts += 1
+            return False
+        return True
+
+    def backoff_s(self) -> float:
+        """Return the pause before the next attempt."""
+        attempt_s = self._context.monotonic_s() - self._started_s
+        return self._context.jitter_s(longest_backoff_s(self._conflicts, attempt_s))
+
+    def _keeping_expiry(self, value: Any) -> list[command.Operation]:
+        """Return the put, with a new expiry record if the row has one.
+
+        `Extend` changes only the record, so the record is a condition too."""
+        packed, revision, time_ns = self._record or (None, None, 0)
+        record = command.read_expiry_record(packed)
+        operations: list[command.Operation] = [
+            (command.PUT, self.table, self.key, condition(False, self._revision), command.pack_value(value)),
+            (command.CHECK, EXPIRY_TABLE, self._record_key, condition(revision is None, revision), None),
+        ]
+        if record and revision and (record.revision or revision) == self._revision:
+            fence = command.CHECK, EXPIRY_TABLE, command.fence_key(self._record_key), (command.ABSENT,), None
+            operations += [fence, command.kept_record(record, revision, time_ns)]
+        return operations
+
+
+class Deletion:
+    """The batches of one `delete_all`. `count` is the number of rows that were deleted so far."""
+
+    def __init__(self, transport: Transport, table: str, prefix: str) -> None:
+        self.count = 0
+        self.is_done = False
+        self._transport = transport
+        self._lifetime = transport.lifetime()
+        self._table = text("table", table)
+        self._prefix = text("prefix", prefix)
+        self._start = ""
+
+    async def delete_page(self) -> bool:
+        """Delete the next page of rows, and return whether it had any."""
+        self._lifetime.check()
+        page = await reads.read_page(self._transport, self._table, start=self._start, prefix=self._prefix)
+        if page.rows:
+            await self._delete([key for key, *_ in page.rows])
+        self.count += len(page.rows)
+        self.is_done = not page.cursor
+        self._start = page.cursor
+        return bool(page.rows)
+
+    async def _delete(self, keys: Sequence[str]) -> None:
+        """Delete these rows in as few batches as the cluster's limits allow."""
+        try:
+            await batch(self._transport, [Delete(self._table, key) for key in keys])
+        except TooLarge:
+            if len(keys) == 1:
+                raise
+            middle = len(keys) // 2
+            await self._delete(keys[:middle])
+            await self._delete(keys[middle:])

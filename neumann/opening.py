@@ -1,0 +1,159 @@
+"""`neumann.open` and `neumann.connect`. Each imports its store when it is called, for a fast start."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from neumann.client import Client
+    from neumann.embedded.in_process import EmbeddedStore
+    from neumann.embedded.options import Options
+    from neumann.embedded.shared import SharedStore
+    from neumann.env.owner import PathLike
+
+
+class _Default(float):
+    """Tells the default of `timeout_s` from the same number passed by the caller."""
+
+
+TIMEOUT_S = _Default(10.0)
+ROW_CACHE_BYTES = 32 * 1024 * 1024
+
+
+def open(
+    path: PathLike,
+    *,
+    node_id: str = "embedded",
+    listen: str = "",
+    advertise: str = "",
+    peers: Mapping[str, str] | Sequence[str] | None = None,
+    admin_listen: str = "",
+    protect: PathLike = "",
+    shared: bool | None = None,
+    restore_if_missing: bool = False,
+    wait_s: float = 30.0,
+    timeout_s: float = TIMEOUT_S,
+    row_cache_bytes: int = ROW_CACHE_BYTES,
+    **settings: object,
+) -> EmbeddedStore | SharedStore:
+    """Open the store in a directory. Use the result with `async with`, or await it.
+
+    With only a path, the node runs in this process, unless the store has been shared before. `listen`,
+    `peers`, `admin_listen` and `protect` each imply `shared`.
+
+    Args:
+        path: The data directory, which is created if needed.
+        node_id: The name of this node in its cluster.
+        listen: The `host:port` that serves peers and clients.
+        advertise: The address at which others reach this node, if it differs from `listen`.
+        peers: The members of the cluster, as `{id: "host:port"}`.
+        admin_listen: The `host:port` that serves HTTP: metrics, the status page and the rows.
+        protect: A directory, `host:path` or `s3://` location that continuously receives the log and backups.
+        shared: Let several processes use the store. The node then runs in a process of its own.
+        restore_if_missing: First restore an empty or outdated directory from `protect`. A cluster is restored
+            only if all `peers` are empty.
+        wait_s: How many seconds to wait for the cluster. With 0, call `ready` later.
+        timeout_s: The time limit of each call. For an in-process store, the default applies to writes only.
+        row_cache_bytes: The memory for the rows of a shared store in this process. 0 turns the cache off.
+        **settings: Any other keys of the configuration, such as `tls="require"`.
+
+    Returns:
+        The store.
+
+    Raises:
+        BadInput: An argument or a setting is invalid.
+        InUse: Another process or store holds the directory.
+        Unavailable: The store is not ready after `wait_s`.
+
+    Example:
+        ```python
+        async with neumann.open("data", protect="backups") as db:
+            await db.put("cities", "berlin", {"population": 3_700_000})
+        ```
+    """
+    if sys.platform == "win32":
+        from neumann.errors import NeumannError
+
+        raise NeumannError(
+            "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
+        )
+    from neumann.embedded import sharing
+    from neumann.embedded.options import options_of
+    from neumann.env import owner
+    from neumann.errors import BadInput
+
+    named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
+    options = options_of(
+        path,
+        node_id,
+        {name: value for name, value in (*named.items(), ("protect", protect)) if value} | settings,
+        shared=shared,
+        restore_if_missing=restore_if_missing,
+        wait_s=wait_s,
+        timeout_s=timeout_s,
+        row_cache_bytes=row_cache_bytes,
+    )
+    data_dir = options.config.node.data_dir
+    if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):
+        raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
+    is_script = shared is None and not options.settings
+    return _store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
+
+
+def _store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedStore | SharedStore:
+    """Choose where the node runs. A script, which passes no settings, follows the application."""
+    from neumann.embedded import sharing
+    from neumann.env import child, threads
+
+    data_dir = options.config.node.data_dir
+    threads.check_gevent(needs_threads=False, runs_node=True)
+    if options.is_shared:
+        child.check_interpreter()
+    if options.is_shared or (is_script and sharing.needs_node_process(data_dir)):
+        from neumann.embedded.shared import SharedStore
+
+        return SharedStore(options)
+    from neumann.embedded.in_process import EmbeddedStore
+
+    return EmbeddedStore(data_dir, options.config, options.timeout_s if has_timeout else None)
+
+
+def connect(
+    addresses: str | Iterable[str],
+    *,
+    timeout_s: float = 10.0,
+    token: str = "",
+    ca_file: str = "",
+    cert_file: str = "",
+    key_file: str = "",
+) -> Client:
+    """Create a client of a cluster. It connects on first use.
+
+    Args:
+        addresses: The `host:port` of one or more nodes, in a list or separated by commas.
+        timeout_s: The time limit of each call, including its retries.
+        token: The access token, if the cluster requires one.
+        ca_file: The certificate of the cluster's authority. With it, the client uses TLS.
+        cert_file: A client certificate, to present instead of a token.
+        key_file: The key of that certificate, if it is in a separate file.
+
+    Returns:
+        The client.
+
+    Raises:
+        BadInput: An address or another argument is invalid.
+
+    Example:
+        ```python
+        async with neumann.connect("h1:7878,h2:7878,h3:7878") as db:
+            row = await db.get("cities", "berlin")
+        ```
+    """
+    from neumann.client import Client, arguments
+    from neumann.env.tls import Credentials, client_context
+
+    context = client_context(ca_file, cert_file, key_file) if ca_file or cert_file else None
+    return Client(arguments.addresses(addresses), timeout_s, Credentials(token, context))

@@ -1,0 +1,666 @@
+"""The twin of `neumann.Store` without `await`.
+
+Most methods run their async twin over a `BlockingTransport`. Those with a callback have their own loop: the
+callback must run in the calling thread, and outside a coroutine, which would replace its StopIteration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from neumann import client
+from neumann.client import arguments, leading, reads, writes
+from neumann.client.held import Held
+from neumann.client.lifetime import keeping
+from neumann.client.locks import Lock
+from neumann.client.models import M
+from neumann.client.row_cache import MISS
+from neumann.client.rows import Operation, Row, row_of
+from neumann.embedded import sharing
+from neumann.env.mutex import Mutex
+from neumann.errors import ConditionFailed, NeumannError
+from neumann.format.status import Status
+from neumann.query.statement import Params, QueryResult
+from neumann.sync.queue import SyncQueue
+from neumann.sync.runner import Runner
+from neumann.sync.tables import SyncTable
+from neumann.sync.transaction import SyncTransaction, transact
+from neumann.sync.transport import BlockingTransport, finish
+from neumann.sync.watch import SyncWatch
+
+if TYPE_CHECKING:
+    from neumann.backup.take import BackupResult
+    from neumann.embedded.in_process import EmbeddedStore
+    from neumann.env.owner import PathLike
+    from neumann.progress import Progress
+
+T = TypeVar("T")
+
+
+class Store:
+    """A store without asyncio, for any number of threads. `open` and `connect` return one.
+
+    Methods raise the classes of `neumann.errors`. Any of them can raise BadInput for an invalid argument,
+    and Unavailable if the store is closed or does not respond within `timeout_s`.
+    The attribute `transport` is internal."""
+
+    def __init__(self, store: EmbeddedStore | client.Client, *, is_handle: bool = False) -> None:
+        """Wrap an async store. A handle instead joins the open store that has the same settings."""
+        self._wrapped = store
+        self._is_handle = is_handle
+        self._reopening = Mutex()
+        self._attach()
+
+    def _attach(self) -> None:
+        if self._is_handle:
+            transport = sharing.join(self._wrapped, Runner, BlockingTransport)
+        else:
+            transport = BlockingTransport(Runner(self._wrapped))
+        self._twin = client.Store(transport)
+        self.transport = transport
+
+    def __enter__(self) -> Self:
+        if self.transport.is_closed:
+            with self._reopening:
+                if self.transport.is_closed:
+                    self._attach()
+        self.transport.start()
+        return self
+
+    def __exit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
+        with keeping(raised):
+            self.close()
+
+    def ready(self, wait_s: float = 30.0) -> None:
+        """Wait until the store serves linearizable reads.
+
+        A store with `peers` also waits until its writes are replicated to a majority.
+
+        Args:
+            wait_s: How many seconds to wait.
+
+        Raises:
+            Unavailable: The store is not ready after `wait_s`, or is closed.
+        """
+        self.transport.wait(self.transport.runner.store.ready(wait_s))
+
+    def close(self) -> None:
+        """Close the store. Every acknowledged write is already on disk. A second call does nothing.
+
+        Calls in progress raise Unavailable, or OutcomeUnknown for a write in flight. Locks and jobs are no
+        longer renewed, and their `is_lost` turns true. Other handles of the store are not affected, and
+        `with` opens this one again.
+
+        Raises:
+            Unavailable: This was the last user of a protected store without peers, and the repository lacks
+                some writes. The store is closed nevertheless.
+            StorageFailed: The data directory was deleted or replaced.
+        """
+        finish(self.transport.close())
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def get(self, table: str, key: str, *, stale: bool = False) -> Row | None:
+        """Read one row.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            if row := db.get("cities", "berlin"):
+                print(row.value, row.revision)
+            ```
+        """
+        if type(table) is type(key) is str:
+            version = self.transport.peek(table, key, stale)
+            if version is not MISS:  # A coroutine would double the cost of a hit.
+                return row_of(table, key, version)
+        return finish(self._twin.get(table, key, stale=stale))
+
+    def get_many(self, table: str, keys: Iterable[str], *, stale: bool = False) -> list[Row | None]:
+        """Read several rows concurrently. For a consistent view of them, use `transact`.
+
+        Args:
+            table: The name of the table.
+            keys: The keys of the rows.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(reads.get_many(self.transport, table, keys, bool(stale)))
+
+    def scan(
+        self,
+        table: str,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> Iterator[Row]:
+        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        Args:
+            table: The name of the table.
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            for row in db.scan("cities", prefix="b", limit=10):
+                print(row.key, row.value)
+            ```
+        """
+        scan = reads.Scan(
+            self.transport,
+            table,
+            start=start,
+            stop=stop,
+            prefix=prefix,
+            after=after,
+            limit=limit,
+            reverse=reverse,
+            stale=stale,
+        )
+        while not scan.is_done:
+            yield from finish(scan.next_page())
+
+    def tables(self, *, stale: bool = False) -> list[str]:
+        """List the tables that hold at least one row.
+
+        Args:
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            Their names, in sorted order.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(self._twin.tables(stale=stale))
+
+    def query(
+        self, sql: str, params: Params = (), *, stale: bool = False, rows_max: int | None = None
+    ) -> QueryResult:
+        """Run one read-only SQL statement on a consistent view of all tables.
+
+        Args:
+            sql: A statement in SQLite's dialect.
+            params: The values for `?` in order, or a mapping for `:name`.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+            rows_max: A limit on the number of rows in the result.
+
+        Returns:
+            The columns, the rows, and the index of the view.
+
+        Raises:
+            BadInput: The statement is invalid, or exceeds a limit.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            result = db.query("SELECT key FROM cities WHERE population > ?", [1_000_000])
+            ```
+        """
+        return finish(self._twin.query(sql, params, stale=stale, rows_max=rows_max))
+
+    def index(self) -> int:
+        """Get the index of the newest committed entry.
+
+        Returns:
+            An index to pass to `watch` as `since`. Get it before you read the rows.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(self._twin.index())
+
+    def watch(
+        self, table: str, *, prefix: str = "", since: int | None = None, with_rows: bool = False
+    ) -> SyncWatch:
+        """Follow each put and delete in a table, once and in commit order.
+
+        The watch starts before this call returns. Any thread may call its `close`.
+
+        Args:
+            table: The name of the table.
+            prefix: Include only the keys that start with it.
+            since: Resume after this index, such as the `since` of the last change.
+            with_rows: Start with all current rows, and list them again instead of raising Compacted.
+
+        Returns:
+            An iterator that waits for the next change.
+
+        Raises:
+            Compacted: The changes after `since` are no longer kept.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            for change in db.watch("settings", with_rows=True):
+                print(change.key, change.value)
+            ```
+        """
+        return SyncWatch(self.transport, table, prefix, since, with_rows)
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    def put(
+        self,
+        table: str,
+        key: str,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        expires_in: float | None = None,
+    ) -> int:
+        """Write a row. It is durable when this returns.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            if_absent: Write only if there is no such row.
+            if_revision: Proceed only if the row has this revision.
+            expires_in: Delete the row after this many seconds, unless it is written again first.
+
+        Returns:
+            The row's new revision.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The key or the value exceeds its limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            db.put("sessions", token, {"user": "ann"}, expires_in=3600)
+            ```
+        """
+        return finish(
+            self._twin.put(
+                table, key, value, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
+            )
+        )
+
+    def delete(self, table: str, key: str, *, if_revision: int | None = None) -> int:
+        """Delete a row. It is not an error if there is none.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            if_revision: Proceed only if the row has this revision.
+
+        Returns:
+            The index of the delete.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return finish(self._twin.delete(table, key, if_revision=if_revision))
+
+    def batch(self, operations: Iterable[Operation]) -> int:
+        """Apply several operations atomically. Their conditions refer to the state before the batch.
+
+        Args:
+            operations: Instances of `Put`, `Delete`, `Check` and `Extend`.
+
+        Returns:
+            The index of the batch, which is the revision of each row that it wrote.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The batch exceeds a limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            db.batch([Put("done", "42", True, if_absent=True), Delete("open", "42")])
+            ```
+        """
+        return finish(self._twin.batch(operations))
+
+    def update(
+        self, table: str, key: str, function: Callable[[Any], Any], *, keep_expiry: bool = False
+    ) -> Any:
+        """Replace a row's value with `function(value)`.
+
+        The function runs again after a concurrent change, so no update is lost. If it raises, nothing is
+        written.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            BadInput: The function is async, or returned None.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+
+        Example:
+            ```python
+            db.update("carts", "ann", lambda items: [*(items or []), "tea"])
+            ```
+        """
+        return self._update(writes.Update(self.transport, table, key, keep_expiry), function)
+
+    def increment(self, table: str, key: str, by: int = 1, *, expires_in: float | None = None) -> int:
+        """Add to a counter, which starts at 0.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            by: The amount, which may be negative.
+            expires_in: The lifetime in seconds of a new counter. An existing one keeps its expiry.
+
+        Returns:
+            The counter's new value.
+
+        Raises:
+            BadInput: The row's value is not an integer.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        update = writes.Update(self.transport, table, key, keep_expiry=True, expires_in=expires_in)
+        return self._update(update, update.adding(by))
+
+    def _update(self, update: writes.Update, function: Callable[[Any], T]) -> T:
+        transport = self.transport
+        transport.start()  # After a fork, this drops the turns of the parent's threads.
+        with transport.runner.turns.turn(f"{update.table}/{update.key}"):
+            while True:
+                value = arguments.call_plain(function, finish(update.read()))
+                if finish(update.write(value)):
+                    return value
+                transport.wait(asyncio.sleep(update.backoff_s()))
+
+    def delete_all(
+        self, table: str, *, prefix: str = "", progress: Callable[[int], None] | None = None
+    ) -> int:
+        """Delete the rows of a table, in batches.
+
+        Rows that are written concurrently may remain. After an error, call it again to delete the rest.
+
+        Args:
+            table: The name of the table.
+            prefix: Include only the keys that start with it.
+            progress: Gets the running total after each batch.
+
+        Returns:
+            The number of deleted rows.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+            OutcomeUnknown: The last batch may or may not have taken effect.
+        """
+        arguments.check_callback("progress", progress)
+        deletion = writes.Deletion(self.transport, table, prefix)
+        while not deletion.is_done:
+            if finish(deletion.delete_page()) and progress is not None:
+                progress(deletion.count)
+        return deletion.count
+
+    def transact(
+        self,
+        function: Callable[[SyncTransaction], T],
+        *,
+        held: Held | None = None,
+        timeout_s: float | None = None,
+    ) -> T:
+        """Run `function(tx)` as one strictly serializable transaction.
+
+        After a conflict the function runs again, so it should have no side effects. If it raises, nothing is
+        written.
+
+        Args:
+            function: A plain function that reads and writes through `tx`.
+            held: A lock that must still be held at the commit.
+            timeout_s: How many seconds to retry conflicts. The default is the store's timeout.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            LockLost: The lock `held`, or the lease of a completed job, was lost. Nothing was written.
+            Unavailable: Conflicts lasted for `timeout_s`, or the store is unavailable. Nothing was written.
+            OutcomeUnknown: The commit may or may not have taken effect.
+
+        Example:
+            ```python
+            def archive(tx):
+                if row := tx.get("open", "42"):
+                    tx.put("done", "42", row.value)
+                    tx.delete("open", "42")
+
+            db.transact(archive)
+            ```
+        """
+        return transact(self.transport, function, held, timeout_s)
+
+    # --- typed tables, queues and locks ----------------------------------------------------------
+
+    def table(self, name: str, model: type[M]) -> SyncTable[M]:
+        """Use a table with values of a model. Its rows are stored as plain maps.
+
+        Args:
+            name: The name of the table.
+            model: A dataclass or a pydantic model.
+
+        Returns:
+            The typed table.
+
+        Raises:
+            BadInput: The model is of another kind.
+
+        Example:
+            ```python
+            db.table("users", User).put("ann", User(name="Ann"))
+            ```
+        """
+        return SyncTable(self, name, model)
+
+    def queue(self, name: str) -> SyncQueue:
+        """Use a job queue. It needs no setup.
+
+        Args:
+            name: The name of the queue.
+
+        Returns:
+            The queue.
+
+        Raises:
+            BadInput: The name is empty, or longer than 255 bytes.
+        """
+        return SyncQueue(lambda: self.transport, name)
+
+    @contextmanager
+    def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
+        """Hold a cluster-wide lock for a block. Waiters are served in order of arrival.
+
+        A block that ends without an error held the lock throughout. A thread cannot be interrupted, so a long
+        block should test `held.is_lost`.
+
+        Args:
+            name: The name of the lock.
+            ttl: The lock expires this many seconds after its holder has died. At least 1.
+            wait_s: How many seconds to wait. 0 tries once, and None has no limit.
+
+        Returns:
+            A context manager that gives the block a `Held`.
+
+        Raises:
+            LockTimeout: The lock was not acquired within `wait_s`.
+            LockLost: The lock was lost during the block.
+            Unavailable: The store is closed, or did not respond in time.
+
+        Example:
+            ```python
+            with db.lock("nightly") as held:
+                db.batch([held.check, Put("reports", "today", report)])
+            ```
+        """
+        transport = self.transport
+        lock = Lock(transport.inner, name, ttl, wait_s, transport.lifetime())
+        with transport.leasing(lock.acquire, lock.release) as held:
+            yield held
+
+    def lead(self, name: str, function: Callable[[Held], T], *, ttl: float = 10.0) -> T:
+        """Wait for a lock, and run `function(held)` with it. Call this in every instance.
+
+        The function runs in the calling thread, and must return once `held.is_lost` is true. After that, or
+        after an outage of the store, this instance waits for its next turn. The function's result, or any
+        other exception, ends the call.
+
+        Args:
+            name: The name of the lock.
+            function: A plain function that does the leader's work.
+            ttl: The lock expires this many seconds after its holder has died. At least 1.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            Unavailable: The store was closed.
+        """
+        arguments.check_callable("function", function)
+        arguments.check_callback("function", function)
+        transport = self.transport
+        while True:
+            try:
+                with self.lock(name, ttl=ttl) as held:
+                    try:
+                        result = arguments.call_plain(function, held)
+                    except ConditionFailed:
+                        finish(leading.raise_if_lost(transport, held))
+                        raise
+                    transport.lifetime().check()  # The function may have returned only because of `close`.
+                    return result
+            except NeumannError as error:
+                leading.step_down(transport.lifetime(), name, error)
+            transport.wait(asyncio.sleep(leading.AGAIN_S))
+
+    # --- operations ------------------------------------------------------------------------------
+
+    def status(self) -> Status:
+        """Report the health of the store. This also works while there is no leader.
+
+        Returns:
+            The verdict with its cause and remedy, the leader, the members and the state of protection.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(self._twin.status())
+
+    def snapshot(self) -> dict[str, Any]:
+        """Take a snapshot, and publish it on a majority of the nodes.
+
+        Returns:
+            A description of the snapshot, which includes its `index`.
+
+        Raises:
+            Unavailable: The store is closed, or did not respond in time.
+            OutcomeUnknown: The snapshot may still be completed.
+        """
+        return finish(self._twin.snapshot())
+
+    def restore_point(self, name: str) -> dict[str, Any]:
+        """Create a named restore point, as a target for point-in-time recovery.
+
+        Args:
+            name: The name by which a restore refers to it.
+
+        Returns:
+            A description of the restore point, which includes its `index`.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return finish(self._twin.restore_point(name))
+
+    def backup(
+        self,
+        repository: PathLike,
+        *,
+        name: str = "",
+        encryption_key_file: PathLike | None = None,
+        progress: Progress | None = None,
+    ) -> BackupResult:
+        """Back up the current state while writes continue. `neumann.Repository` restores it.
+
+        Only the table files that the repository lacks are copied.
+
+        Args:
+            repository: An existing directory, `host:path` or `s3://bucket/prefix`.
+            name: A name for the backup.
+            encryption_key_file: The default is the one that `open` was given. "" means no encryption.
+            progress: Gets the bytes copied and the bytes to copy, in another thread.
+
+        Returns:
+            A description of the new backup.
+
+        Raises:
+            NotFound: The repository's directory does not exist.
+            WrongKey: The encryption key is missing, or does not match the repository.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        store = self.transport.runner.store
+        return self.transport.wait(
+            store.backup(repository, name=name, encryption_key_file=encryption_key_file, progress=progress)
+        )
+
+    def wait_protected(self, timeout_s: float = 60.0) -> None:
+        """Wait until all acknowledged writes, of any client, have left the machine.
+
+        With `protect`, a restore of `latest` then has every write that was acknowledged before this call.
+        With `archive_command`, those writes have been archived.
+
+        Args:
+            timeout_s: How many seconds to wait.
+
+        Raises:
+            Unavailable: The time is up. The message has the cause, and the upload continues.
+            RefusedByState: Nothing protects the store, or its node is older than release 0.4.0.
+        """
+        self.transport.wait(self.transport.runner.store.wait_protected(timeout_s))

@@ -1,0 +1,165 @@
+"""Typed tables without asyncio. client/models.py converts their values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Generic
+
+from neumann.client.models import Codec, M, TypedRow
+
+
+class SyncTable(Generic[M]):
+    """A table whose values are instances of a model. `neumann.sync.Store.table` returns it."""
+
+    def __init__(self, store: Any, name: str, model: type[M]) -> None:
+        self._store = store
+        self._codec = Codec(name, model)
+        self.name = self._codec.table
+
+    def get(self, key: str, *, stale: bool = False) -> TypedRow[M] | None:
+        """Read one row.
+
+        Args:
+            key: The key of the row.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row, or None if there is none.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return self._codec.optional_row(self._store.get(self.name, key, stale=stale))
+
+    def get_many(self, keys: Iterable[str], *, stale: bool = False) -> list[TypedRow[M] | None]:
+        """Read several rows concurrently. For a consistent view of them, use `transact`.
+
+        Args:
+            keys: The keys of the rows.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The row or None for each key, in the order of the keys.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return list(map(self._codec.optional_row, self._store.get_many(self.name, keys, stale=stale)))
+
+    def put(
+        self,
+        key: str,
+        value: M,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        expires_in: float | None = None,
+    ) -> int:
+        """Write a row. It is durable when this returns.
+
+        Args:
+            key: The key of the row.
+            value: An instance of the model.
+            if_absent: Write only if there is no such row.
+            if_revision: Proceed only if the row has this revision.
+            expires_in: Delete the row after this many seconds, unless it is written again first.
+
+        Returns:
+            The row's new revision.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            ConditionFailed: A condition does not hold. Nothing was written.
+            TooLarge: The key or the value exceeds its limit.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        plain = self._codec.encode(key, value)
+        return int(
+            self._store.put(
+                self.name, key, plain, if_absent=if_absent, if_revision=if_revision, expires_in=expires_in
+            )
+        )
+
+    def delete(self, key: str, *, if_revision: int | None = None) -> int:
+        """Delete a row. It is not an error if there is none.
+
+        Args:
+            key: The key of the row.
+            if_revision: Proceed only if the row has this revision.
+
+        Returns:
+            The index of the delete.
+
+        Raises:
+            ConditionFailed: A condition does not hold. Nothing was written.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return int(self._store.delete(self.name, key, if_revision=if_revision))
+
+    def update(self, key: str, function: Callable[[M | None], M], *, keep_expiry: bool = False) -> M:
+        """Replace a row's value with `function(value)`.
+
+        The function runs again after a concurrent change, so no update is lost. If it raises, nothing is
+        written.
+
+        Args:
+            key: The key of the row.
+            function: Gets the value, or None if there is no row, and returns the new value.
+            keep_expiry: Keep the row's expiry time. Otherwise an expiring row becomes permanent.
+
+        Returns:
+            The new value.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            BadInput: The function is async.
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        updater = self._codec.updater(key, function)
+        return self._codec.decode(key, self._store.update(self.name, key, updater, keep_expiry=keep_expiry))
+
+    def scan(
+        self,
+        *,
+        start: str = "",
+        stop: str = "",
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> Iterator[TypedRow[M]]:
+        """Iterate over rows in key order. Each page of up to 1,000 rows is a consistent view.
+
+        Args:
+            start: The lowest key, inclusive.
+            stop: The end of the range, exclusive.
+            prefix: Include only the keys that start with it.
+            after: Resume after this key, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the highest key to the lowest.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The rows in the range.
+
+        Raises:
+            ModelMismatch: A value does not fit the model.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        rows = self._store.scan(
+            self.name,
+            start=start,
+            stop=stop,
+            prefix=prefix,
+            after=after,
+            limit=limit,
+            reverse=reverse,
+            stale=stale,
+        )
+        return map(self._codec.row, rows)

@@ -1,0 +1,175 @@
+"""`BlockingTransport`: a transport whose coroutines block the calling thread instead of suspending.
+
+With it, `finish` runs the logic of neumann/client/ in the application's thread. Each step takes the cheapest
+path: the row cache or the node's own memory, then the blocking connection, and last the store's event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar, cast
+
+from neumann.client.lifetime import Lifetime
+from neumann.client.row_cache import MISS, Cached, Version
+from neumann.client.rpc.transport import RpcTransport
+from neumann.client.transport import Address, Scanned, Transport
+from neumann.embedded.sharing import OpenStore
+from neumann.env.identity import process_id
+from neumann.env.loop_thread import Caller, LoopThread
+from neumann.errors import NotLeader, OutcomeUnknown, Unavailable
+from neumann.format import command
+from neumann.machine.outcome import index_of
+from neumann.sync.runner import Runner
+
+T = TypeVar("T")
+_SLOW = ("query", "status")
+"""The blocking connection would give up on these requests after one short attempt."""
+
+
+def finish(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that awaits only a BlockingTransport, and return its result."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    raise AssertionError("a coroutine of the blocking path was suspended")
+
+
+class BlockingTransport(Transport):
+    """The transport of one sync handle, from its opening to its `close`.
+
+    `inner` is the transport in the runner's event loop. `shared` counts the handles of that runner."""
+
+    def __init__(self, runner: Runner, shared: OpenStore | None = None) -> None:
+        self.runner = runner
+        self.inner = runner.store.transport
+        self.context = self.inner.context
+        self._shared = shared
+        self._lifetime = Lifetime()
+        self._caller = Caller()
+        # Decided once, because `isinstance` is slow for the subclass of a protocol.
+        self._remote = self.inner if isinstance(self.inner, RpcTransport) else None
+        self._local = None if isinstance(self.inner, RpcTransport) else self.inner
+
+    @property
+    def is_closed(self) -> bool:
+        return self._lifetime.has_ended or self.runner.is_closed
+
+    def lifetime(self) -> Lifetime:
+        return self._lifetime
+
+    async def close(self) -> None:
+        self._lifetime.has_ended = True
+        try:
+            if self._shared is None:
+                self.runner.close()
+            else:
+                self._shared.leave(self)
+        finally:
+            if (thread := self.runner.thread) is not None:  # It stays open for other handles.
+                thread.dismiss(self._caller)
+
+    # --- reads and writes ------------------------------------------------------------------------
+
+    def peek(self, table: str, key: str, stale: bool) -> Cached:
+        return MISS if self._lifetime.has_ended else self.runner.peek(table, key, stale)
+
+    async def read(self, table: str, key: str, stale: bool) -> Version:
+        version = self.peek(table, key, stale)
+        if version is not MISS:
+            return version
+        self.start()
+        link = self.runner.link
+        if link is None or self._remote is None:
+            return self.wait(self.inner.read(table, key, stale))
+        keep = self._remote.row_cache().expect(table, key, stale)
+        return keep(link.request("get", (table, key, stale), self.wait))
+
+    async def read_many(self, rows: Sequence[Address], stale: bool) -> list[Version]:
+        cached = [self.peek(table, key, stale) for table, key in rows]
+        if MISS not in cached:
+            return cast("list[Version]", cached)
+        missing = [row for row, version in zip(rows, cached, strict=True) if version is MISS]
+        if len(missing) == 1:
+            fetched = iter([await self.read(*missing[0], stale)])
+        else:  # The event loop needs one round trip for all of them.
+            fetched = iter(self.wait(self.inner.read_many(missing, stale)))
+        return [next(fetched) if version is MISS else version for version in cached]
+
+    async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
+        self._lifetime.check()
+        self.runner.start(needs_leader=method != "status")
+        if method.startswith("admin."):
+            return self.run(self.inner.request(method, params))
+        link = self.runner.link
+        if link is None or wait_s or method in _SLOW:
+            return self.wait(self.inner.request(method, params, wait_s))
+        return link.request(method, params, self.wait)
+
+    async def commit(self, plain: command.Command, scanned: Scanned | None = None) -> int:
+        thread = self.start()
+        if self.context.starting_watches:
+            self.wait(self.context.await_watches())
+        if (link := self.runner.link) is not None:
+            return link.commit(plain, scanned, self.run)
+        if self._local is not None and scanned is None and not self.runner.is_forked:
+            is_alone = not thread.calls
+            try:
+                return index_of(*thread.call(self._local.submit, command.encode(plain), is_alone))
+            except NotLeader:  # Nothing was written, and the ordinary path waits for the next term.
+                pass
+        return self.run(self.inner.commit(plain, scanned))
+
+    async def commit_urgently(self, plain: command.Command) -> int:
+        return self.run(self.inner.commit_urgently(plain))
+
+    async def feature_level(self) -> int:
+        if self.inner.known_level >= command.EXPIRY_LEVEL:
+            return self.inner.known_level
+        return self.wait(self.inner.feature_level())
+
+    # --- the store's event loop ------------------------------------------------------------------
+
+    def start(self) -> LoopThread:
+        """Open the store if necessary, and return its thread. Raise Unavailable after `close`."""
+        self._lifetime.check()
+        return self.runner.start()
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the event loop. Ctrl-C cancels it. So does `close`, with OutcomeUnknown."""
+        try:
+            thread = self.start()
+        except BaseException:
+            work.close()
+            raise
+        return thread.run(work, self._caller)
+
+    def wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Like `run`, for work that has no effect if it is cancelled. `close` ends it with Unavailable."""
+        try:
+            return self.run(work)
+        except OutcomeUnknown:
+            self._lifetime.check()
+            raise
+
+    @contextmanager
+    def leasing(
+        self,
+        begin: Callable[[], Coroutine[Any, Any, T]],
+        end: Callable[[BaseException | None], Coroutine[Any, Any, None]],
+    ) -> Iterator[T]:
+        """Hold a lock or a job for a block. `end` gets the block's exception.
+
+        It also runs after `close`, if other handles keep the store open. It never runs in a forked child."""
+        self.start()
+        process = process_id()
+        try:
+            yield self.wait(begin())
+        except BaseException as error:  # This includes a Ctrl-C just after `begin` has succeeded.
+            if process_id() == process:
+                with suppress(Unavailable, OutcomeUnknown):  # The store was closed, and the lease expires.
+                    self.runner.start().run(end(error))
+            raise
+        if process_id() == process:
+            self.runner.start().run(end(None))

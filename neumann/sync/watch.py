@@ -1,0 +1,56 @@
+"""Watches without asyncio. client/watch.py has the logic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any
+
+from neumann.client.watch import Change, Watch
+from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.sync.transport import BlockingTransport
+
+
+class SyncWatch(Iterator[Change]):
+    """The changes of a watch of `neumann.sync`. One thread iterates, and any thread may call `close`."""
+
+    def __init__(
+        self, transport: BlockingTransport, table: str, prefix: str, since: int | None, with_rows: bool
+    ) -> None:
+        async def start() -> AsyncIterator[Change]:
+            watch = Watch(transport.inner, table, prefix, since, with_rows)
+            await watch.started()
+            return watch.changes()
+
+        self._transport = transport
+        self._changes = transport.wait(start())
+        self._is_closed = False
+        self._waiting: asyncio.Task[Any] | None = None
+
+    def __next__(self) -> Change:
+        if self._is_closed or (change := self._transport.wait(self._next())) is None:
+            raise StopIteration
+        return change
+
+    def close(self) -> None:
+        """End the iteration without an error, also if it is waiting for a change."""
+        self._is_closed = True
+        if self._waiting is not None:
+            with suppress(Unavailable, OutcomeUnknown):  # closing the store has ended the wait
+                self._transport.wait(self._interrupt())
+
+    async def _next(self) -> Change | None:
+        self._waiting = asyncio.current_task()  # set first, so either `close` sees it or this sees the flag
+        try:
+            return None if self._is_closed else await anext(self._changes, None)
+        except asyncio.CancelledError:
+            if not self._is_closed:
+                raise
+            return None
+        finally:
+            self._waiting = None
+
+    async def _interrupt(self) -> None:
+        if self._waiting is not None:
+            self._waiting.cancel()

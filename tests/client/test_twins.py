@@ -1,0 +1,56 @@
+"""The sync and the async API have the same methods and parameters, and each is documented in full."""
+
+import inspect
+import re
+
+import pytest
+
+import neumann
+import neumann.sync
+
+TWINS = [
+    (neumann.Store, neumann.sync.Store),
+    *(
+        (getattr(neumann, name.removeprefix("Sync")), getattr(neumann, name))
+        for name in neumann.__all__
+        if name.startswith("Sync") and name != "SyncWatch"  # Its twin is an async generator.
+    ),
+]
+CLASSES = [
+    *(cls for twins in TWINS for cls in twins),
+    *(neumann.Client, neumann.EmbeddedStore, neumann.SharedStore, neumann.TransactionQueue),
+]
+FUNCTIONS = [(neumann.open, neumann.sync.open), (neumann.connect, neumann.sync.connect)]
+
+
+def methods(cls):
+    members = inspect.getmembers(cls, inspect.isfunction)
+    return {name: method for name, method in members if not name.startswith("_")}
+
+
+def signature(function):
+    """Return the signature as text, without the words that tell the two APIs apart."""
+    text = str(inspect.signature(function)).replace("SyncWatch", "Generator[Change]")
+    text = text.replace("AbstractAsyncContextManager", "Iterator").replace("Awaitable[T]", "T")
+    return re.sub("Async|Sync", "", text)
+
+
+@pytest.mark.parametrize(("original", "twin"), TWINS)
+def test_twins_have_the_same_signatures(original, twin):
+    expected = {name: signature(method) for name, method in methods(original).items()}
+    assert {name: signature(method) for name, method in methods(twin).items()} == expected
+
+
+@pytest.mark.parametrize(("original", "twin"), FUNCTIONS)
+def test_the_functions_take_the_same_arguments(original, twin):
+    assert inspect.signature(twin).parameters == inspect.signature(original).parameters
+
+
+def test_each_docstring_has_the_arguments_the_result_and_the_errors():
+    functions = [function for twins in FUNCTIONS for function in twins]
+    functions += [method for cls in CLASSES for method in methods(cls).values()]
+    for function in functions:
+        labels = set(re.findall(r"^[ *]*(\w+):", function.__doc__ or "", re.MULTILINE))
+        declared = inspect.signature(function)
+        assert {*declared.parameters, "Raises"} - {"self"} <= labels, function
+        assert declared.return_annotation == "None" or labels & {"Returns", "Yields"}, function
