@@ -327,7 +327,12 @@ class RpcTransport(Transport):
             if link is not None:
                 contact.leave(link)  # Its machine may be dead.
             if contact.is_closed or loop.time() + _RETRY_S >= deadline:
-                raise outcome_unknown(error) if write.is_in_doubt else error
+                when = (
+                    "because the store was closed"
+                    if contact.is_closed
+                    else f"after {self.context.timeout_s:g} s"
+                )
+                raise outcome_unknown(error, when) if write.is_in_doubt else error
             await asyncio.sleep(_RETRY_S)
 
     # --- for the blocking path (blocking.py) -----------------------------------------------------
@@ -359,8 +364,8 @@ class RpcTransport(Transport):
         return await self._until_known(contact, write, self._deadline() - spent_s)
 
 
-def outcome_unknown(cause: NeumannError) -> OutcomeUnknown:
+def outcome_unknown(cause: NeumannError, when: str = "after a lost response") -> OutcomeUnknown:
     return OutcomeUnknown(
-        f"the outcome of a write is unknown: {cause.message}",
+        f"the outcome of a write is unknown {when}: {cause.message}",
         remedy="read the row to see whether it took effect",
     )
