@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
-import neumann.upgrade_guard  # noqa: F401
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.client.arguments import text
 from neumann.client.rows import Row
 from neumann.config import LimitsConfig, StoreConfig

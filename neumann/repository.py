@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Literal
 
-import neumann.upgrade_guard  # noqa: F401
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive.targets import Target, parse_target, parse_time
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify

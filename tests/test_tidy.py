@@ -49,7 +49,7 @@ LAYERS = (
     ("env",),
     ("format",),
     ("config",),
-    ("errors", "pickling", "progress", "remedy", "upgrade_guard"),
+    ("errors", "pickling", "progress", "remedy", "upgrade_guard_0_5"),
 )
 PURE = ("machine", "raft", "format")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.

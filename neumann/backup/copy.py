@@ -16,6 +16,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive import claim
 from neumann.archive.backups_only import start as start_backups_only
 from neumann.archive.catalog import Catalog

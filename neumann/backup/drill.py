@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.integrity import compare_rows
 from neumann.backup.repository import Backup, RepositoryFiles

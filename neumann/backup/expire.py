@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup import inventory, policy
 from neumann.backup.check_records import remove_checks
 from neumann.backup.expired import note_expired

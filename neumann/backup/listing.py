@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive.catalog import restore_points
 from neumann.archive.targets import parse_time
 from neumann.backup import expire, inventory

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive.catalog import Catalog
 from neumann.backup import inventory, policy
 from neumann.backup.check_records import remove_checks

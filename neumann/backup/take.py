@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import NamedTuple, Protocol
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backup import admission, upload
 from neumann.backup.extent import note_log
 from neumann.backup.header_cache import open_log

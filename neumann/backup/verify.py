@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive import backups_only
 from neumann.archive.contradiction import contradiction
 from neumann.archive.sources import Source

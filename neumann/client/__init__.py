@@ -18,10 +18,13 @@ locks.py        locks; lock_queue.py has their waiters, and held.py what their h
 leading.py      runs a function in one instance
 queue.py        job queues; jobs.py has their rows, and delivery.py their workers
 backup.py       backups that a client takes; protection.py waits for the automatic ones
+
+blocking_*.py   names that a running 0.4.0 imports after an upgrade has replaced its files
 """
 
 from __future__ import annotations
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.client.client import Client
 from neumann.client.held import Held
 from neumann.client.rows import Check, Delete, Extend, Put, Row, batch_of, condition

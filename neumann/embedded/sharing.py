@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.client import Client
 from neumann.env import local
 from neumann.env.child import is_frozen

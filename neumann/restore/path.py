@@ -21,6 +21,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive import backups_only, timelines
 from neumann.archive.catalog import (
     Catalog,

@@ -47,7 +47,7 @@ def print_pickles():
     print(json.dumps(samples))
 
 
-def print_late_imports(new_package, *modules):
+def print_late_imports(new_package, modules):
     """Replace the files, import each module in a process of its own, and print what that loads or raises."""
     package = neumann.__path__[0]
     os.rename(package, f"{package}.old")
@@ -60,7 +60,7 @@ def print_late_imports(new_package, *modules):
         before = set(sys.modules)
         error = ""
         try:
-            importlib.import_module(module)
+            importlib.import_module(f"neumann.{module}")
         except Exception as raised:
             error = f"{type(raised).__name__}: {getattr(raised, 'name', raised)}"
         loaded = [name for name in sys.modules.keys() - before if name.startswith("neumann.")]

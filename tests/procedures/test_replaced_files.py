@@ -150,22 +150,60 @@ print(asyncio.run(RealJobs().run(CHECK, {{"data_dir": {str(tmp_path / "data")!r}
     assert run_in(old, script) == "{}\n"
 
 
-def test_late_imports_are_refused_except_for_the_backends(old):
-    if old.version != "0.3.0":
-        pytest.skip("the guard does not know this release yet")
-    script = f"""
-import importlib, shutil
-import neumann.backends.router, neumann.client, neumann.server
-shutil.rmtree({str(old.directory / "neumann")!r})
-shutil.copytree({str(ROOT / "neumann")!r}, {str(old.directory / "neumann")!r})
-for name in ("ssh", "s3", "encrypted"):
-    importlib.import_module("neumann.backends." + name)
-for name in ("embedded", "repository", "past", "client.backup", "server.admin"):
-    try:
-        importlib.import_module("neumann." + name)
-    except ModuleNotFoundError as error:
-        assert error.name.startswith("neumann 0.3.0")
-        print(name)
-"""
-    refused = run_in(old, script).split()
-    assert refused == ["embedded", "repository", "past", "client.backup", "server.admin"]
+_BACKENDS = ["backends.ssh", "backends.s3", "backends.encrypted", "backends.keys"]
+_LATE_IN_BOTH = [
+    "client",
+    "client.backup",
+    "embedded",
+    "errors",
+    "past",
+    "repository",
+    "server.admin",
+    "sync",
+]
+_LATE_IN_0_4_0 = [
+    "contrib.apscheduler",
+    "contrib.django",
+    "embedded.options",
+    "embedded.sharing",
+    "env.child",
+    "env.command",
+    "env.io_thread",
+    "env.jobs",
+    "env.local",
+    "env.lock",
+    "env.net",
+    "env.threads",
+    "env.tls",
+]
+_MAY_MIX = {"backends", "config", "env", "errors", "format", "pickling", "progress", "remedy"}
+"""These hold none of the logic of a store, a backup or a restore."""
+
+
+@pytest.mark.parametrize(
+    "loaded",
+    [
+        "neumann",
+        "neumann.client",
+        "neumann.embedded",
+        "neumann.sync",
+        "neumann.repository",
+        "neumann.cli.server",
+    ],
+)
+def test_a_late_import_works_or_is_refused_clearly(old, loaded):
+    """The result of an import depends on the modules that the process had loaded before the upgrade."""
+    late = repr(_LATE_IN_BOTH)
+    if old.version == "0.4.0":
+        late += f" + {_LATE_IN_0_4_0} + list(neumann._EXPORTS)"
+    if loaded in ("neumann.repository", "neumann.cli.server"):
+        late += f" + {_BACKENDS}"
+    script = f"import {loaded}; old_process.print_late_imports({str(ROOT / 'neumann')!r}, {late})"
+    problems = {}
+    for module, error, new_modules in map(json.loads, run_in(old, script).splitlines()):
+        is_refused = error.startswith(f"ModuleNotFoundError: neumann {old.version}")
+        if error and (module in _BACKENDS or not is_refused):
+            problems[module] = error
+        elif not error and (mixed := {name.split(".")[1] for name in new_modules} - _MAY_MIX):
+            problems[module] = mixed
+    assert not problems
