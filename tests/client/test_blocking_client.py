@@ -174,16 +174,31 @@ def test_after_ctrl_c_no_call_gets_the_response_of_another(proxy):
         assert db.get("t", "interrupted")[2:4] == (2, revision)
 
 
-def test_an_expired_session_is_replaced(node):
-    async def evict():
-        async with neumann.connect(node, timeout_s=60) as other:
-            await asyncio.gather(
-                *(other.transport.request("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
-            )
+async def evict_sessions(node):
+    async with neumann.connect(node, timeout_s=60) as other:
+        await asyncio.gather(
+            *(other.transport.request("write", (command.encode_open(),)) for _ in range(SESSIONS_MAX))
+        )
 
+
+def test_a_write_is_not_repeated_in_a_new_session_after_its_response_was_lost(proxy, node):
+    def evict_and_disconnect():
+        with ThreadPoolExecutor(1) as pool:  # The proxy calls this function in its own event loop.
+            pool.submit(asyncio.run, evict_sessions(node)).result()
+        return True
+
+    with connected(proxy.address) as db:
+        before = db.index()
+        proxy.next_response = evict_and_disconnect
+        with pytest.raises(OutcomeUnknown):
+            db.put("t", "in doubt", 1)
+        assert before < db.get("t", "in doubt").revision < before + SESSIONS_MAX
+
+
+def test_an_expired_session_is_replaced(node):
     with connected(node) as db:
         session = db.transport.runner.link._session
-        asyncio.run(evict())
+        asyncio.run(evict_sessions(node))
         assert db.put("t", "expired", 1, if_absent=True) == db.get("t", "expired").revision
         assert db.transport.runner.link._session > session
 

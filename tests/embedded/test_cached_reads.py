@@ -53,6 +53,15 @@ def test_the_write_of_another_process_is_seen_by_the_next_read(tmp_path):
         other("db.close()")
 
 
+def test_a_stale_read_does_not_keep_the_rows_of_a_dead_node(tmp_path):
+    with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
+        db.put("t", "a", 1)
+        until(lambda: is_cached(db, "a"), "the row is cached")
+        os.kill(node_pid(tmp_path), signal.SIGKILL)
+        db.put("t", "a", 2)
+        assert db.get("t", "a", stale=True).value == 2
+
+
 def test_the_cache_can_be_turned_off(tmp_path):
     with pytest.raises(ConfigError):
         neumann.open(tmp_path, shared=True, row_cache_bytes=-1)
