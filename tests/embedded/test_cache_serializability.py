@@ -1,0 +1,84 @@
+"""Processes run transactions through their row caches, and the history must be strictly serializable."""
+
+import math
+import os
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+import neumann.sync
+from tests.campaigns.history.serial import Call, NotSerializable, check
+from tests.embedded.test_cached_reads import suspended
+from tests.embedded.transaction_load import COMMITS, KEYS, ROWS
+from tests.support.apps import App, node_pid, until
+
+_IMPORT = "from tests.embedded.transaction_load import Load\n"
+_FIRST = Call("first", 0, 0, {}, dict.fromkeys(KEYS, "first"))
+_PLANTED = {
+    "cached reads are not validated": """
+from neumann.client.attempt import Attempt
+Attempt._are_current = lambda self, rows: True
+""",
+    "the rows of a dead node stay valid": """
+from neumann.env.shared_page import PageConnection
+PageConnection.is_connected = lambda self: True
+""",
+}
+
+
+def advance(apps, kind, count):
+    """Wait until each process has finished this many more transactions of a kind."""
+    goals = {app: app("load.counts")[kind] + count for app in apps}
+    until(lambda: all(app("load.counts")[kind] >= goal for app, goal in goals.items()), f"more {kind} ran")
+
+
+def set_write_share(apps, share):
+    for app in apps:
+        app(f"setattr(load, 'write_share', {share})")
+
+
+def kill_node(directory):
+    os.kill(until(lambda: node_pid(directory), "the lock has a process id"), signal.SIGKILL)
+
+
+def run_and_check(directory, planted=""):
+    """Two processes read and write. Two only read, so nothing but the cache tells them of a change."""
+    with ExitStack() as stack:
+        db = stack.enter_context(neumann.sync.open(directory, shared=True, timeout_s=60))
+        db.batch(neumann.Put(ROWS, key, value) for key, value in _FIRST.writes.items())
+
+        def start(name, code=""):
+            app = stack.enter_context(App(directory, before=_IMPORT + code, shared=True, timeout_s=60))
+            app.opened()(f"globals().update(load=Load({name!r}, db, sys.argv[1]))")
+            return app
+
+        writers = [start("sync-writer"), start("async-writer")]
+        readers = [start("sync-reader", planted), start("async-reader", planted)]
+        apps = writers + readers
+        advance(apps, "readers", 50)
+        with suspended(directory):  # This shows that the transactions do use the cache.
+            advance(apps, "readers", 10)
+        for _ in range(2):  # The first kill meets full caches, and the second one meets commits.
+            kill_node(directory)
+            set_write_share(writers, 0.3)
+            advance(writers, "writers", 40)
+            advance(readers, "readers", 20)
+        calls = {call.name: call for app in apps for call in map(Call._make, app("load.stop()"))}
+        commits = sorted(db.scan(COMMITS), key=lambda row: row.revision)
+
+    committed = [calls.pop(row.key) for row in commits]
+    others = [call for call in calls.values() if call.ended_ns != math.inf]
+    assert not any(call.writes for call in others), "an acknowledged commit is missing"
+    check([_FIRST, *committed], others)
+
+
+def test_transactions_are_strictly_serializable_while_the_node_is_killed(tmp_path):
+    run_and_check(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", _PLANTED)
+def test_a_planted_bug_is_found(tmp_path, bug):
+    with pytest.raises(NotSerializable):
+        run_and_check(tmp_path, _PLANTED[bug])
