@@ -112,7 +112,13 @@ class Repair:
 
         `done` is called exactly once, even if the repair fails or the node stops.
         """
-        paths: set[object] = set()
+        self._submit(io_thread, work, done, ())
+
+    def _submit(
+        self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback, paths: tuple[object, ...]
+    ) -> None:
+        """`paths` were repaired already. The two callbacks must not form a reference cycle, which would keep
+        the rows of each read in memory until the garbage collector runs."""
 
         def ended(result: Any, error: BaseException | None) -> None:
             if isinstance(error, Corrupt) and not self._stopped and error.detail.get("path") not in paths:
@@ -129,8 +135,7 @@ class Repair:
             elif (error := task.exception()) is not None:
                 done(None, error)
             elif task.result():
-                paths.add(corruption.detail.get("path"))
-                io_thread.submit(work, ended)
+                self._submit(io_thread, work, done, (*paths, corruption.detail.get("path")))
             else:
                 done(None, corruption)
 

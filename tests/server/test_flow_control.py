@@ -1,6 +1,8 @@
 """A client that reads slowly gets all of its large responses, and the node buffers only a few of them."""
 
 import asyncio
+import gc
+import weakref
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -8,6 +10,7 @@ import pytest
 
 from neumann.config import split_address
 from neumann.format import command, rpc
+from neumann.replica.responses import FutureSink
 from neumann.server import flow_control
 from neumann.store.store import COLD
 from tests.server.test_rpc import Wire
@@ -74,6 +77,22 @@ async def test_large_rows_arrive_from_the_disk(server):
     await server.node.snapshot()
     await until(lambda: server.node.replica.store.peek(command.row_key("t", "a")) is COLD, "it is on disk")
     await check_responses(server, GET)
+
+
+async def test_a_row_from_the_disk_is_freed_without_the_garbage_collector(server):
+    row = command.row_key("t", "a")
+    await server.node.snapshot()
+    await until(lambda: server.node.replica.store.peek(row) is COLD, "it is on disk")
+    sink = FutureSink()
+    result = weakref.ref(sink.future)
+    gc.disable()
+    try:
+        server.node.submit_gets(sink, (0,), (row,), stale=True)
+        del sink
+        await server.node.get("t", "a")  # an I/O thread keeps its last work
+        await until(lambda: result() is None, "the row is freed")
+    finally:
+        gc.enable()
 
 
 async def test_large_rows_arrive_from_a_follower(tmp_path):
