@@ -47,7 +47,7 @@ def test_it_bites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str)
 
     monkeypatch.setattr(path, "_stop", stop)
     if planted == "a timeline that was left is left permanently":
-        monkeypatch.setattr(timelines, "_rivals", lambda *_: [])
+        monkeypatch.setattr(timelines, "conflicts", lambda *_: {})
     if planted == "a timeline that has ended continues":
         monkeypatch.setattr(timelines, "ended_ns", lambda *_: None)
     if planted == "forks are not seen":
