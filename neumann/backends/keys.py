@@ -185,7 +185,8 @@ class Keyring:
             return self._unwrap(intact)
         if is_used:
             raise self._lost()
-        clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, names.CLAIM
+        # A running 0.4.0 may load this module after an upgrade, and it does not have `names.CLAIM`.
+        clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, "records/claim"
         if any(self._storage.list(name, limit=1) for name in clear_text):
             raise WrongKey(
                 f"{self._storage.location} is not encrypted, but an encryption key file is set",
