@@ -27,7 +27,8 @@ class Turn:
         self._count += 1
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if type(error) is Unavailable:  # its subclasses are raised without a wait
+        # Subclasses are raised without a wait, and a closed handle is no outage for the others.
+        if type(error) is Unavailable and not error.detail.get("unusable"):
             self._failed = self._count
             self._message = error.message
             self._remedy = error.remedy

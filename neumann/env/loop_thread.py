@@ -240,7 +240,8 @@ class _Mutex:
             try:
                 yield
             except Unavailable as error:
-                if type(error) is Unavailable:  # its subclasses are raised without a wait
+                # Subclasses are raised without a wait, and a closed handle is no outage for the others.
+                if type(error) is Unavailable and not error.detail.get("unusable"):
                     self._failed, self._message, self._remedy = self._count, error.message, error.remedy
                 raise
 
