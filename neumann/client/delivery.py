@@ -78,12 +78,14 @@ class Delivery:
         claim.lease.stop()
         if claim.is_completed:
             return
-        if error is None:
+        if error is not None:
+            await self._release(job, claim, error)
+        elif claim.lease.is_closed:  # The block may have left its work undone, because `is_lost` was true.
+            closed = store_closed()
+            await self._release(job, claim, closed)
+            raise closed
+        else:
             await self._finish(job, claim)
-        elif claim.lease.can_be_released:
-            returning = self._context.background.spawn(self._return(job, claim, error))
-            wait_s = self._lease_s if isinstance(error, Exception) else CLEANUP_S
-            await asyncio.wait([returning], timeout=wait_s)
 
     async def _next_job(self) -> Job:
         """The deadline never interrupts a claim, because that would waste an attempt."""
@@ -163,12 +165,17 @@ class Delivery:
         await self._commit(operations)
 
     async def _finish(self, job: Job, claim: Claim) -> None:
-        if not claim.lease.can_be_released:
-            raise store_closed()
         try:
             await self._commit(claim.removal())
         except ConditionFailed:
             raise lease_lost(job) from None
+
+    async def _release(self, job: Job, claim: Claim, error: BaseException) -> None:
+        """Return the job in the background, and wait for that for a limited time."""
+        if claim.lease.can_be_released:
+            returning = self._context.background.spawn(self._return(job, claim, error))
+            wait_s = self._lease_s if isinstance(error, Exception) else CLEANUP_S
+            await asyncio.wait([returning], timeout=wait_s)
 
     async def _return(self, job: Job, claim: Claim, error: BaseException) -> None:
         returned = self._returned(job.id, self._taken, repr(error), self._context.now_ns())

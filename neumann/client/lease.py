@@ -61,15 +61,18 @@ class Lease:
         return process_id() != self._process
 
     @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called on the holder's store or handle."""
+        return self._lifetime.has_ended or self._handle.has_ended
+
+    @property
     def can_be_released(self) -> bool:
         """Whether the store is still open. Otherwise the row is left to expire."""
         return self._lifetime.may_clean_up
 
     def is_valid(self) -> bool:
         """Return whether the holder can rely on the lease. Any thread may call this."""
-        if self._renewing is None or self.lost is not None or self.is_inherited:
-            return False
-        if self._lifetime.has_ended or self._handle.has_ended:
+        if self._renewing is None or self.lost is not None or self.is_inherited or self.is_closed:
             return False
         return RealClock.monotonic_ns() < self._expires_ns
 
