@@ -222,7 +222,10 @@ class LocalTransport(Transport):
         node = self._node
         if node is None or self._writes.pending or process_id() != self._process:
             return MISS
-        address = command.row_key(arguments.text("table", table), arguments.text("key", key))
+        address = command.row_key(table, key)
+        if not address.isascii():  # A sync get has checked only the types, and this may be invalid Unicode.
+            arguments.text("table", table)
+            arguments.text("key", key)
         version = read_now(node.host.replica, address, may_block=True)
         return MISS if version is COLD else version
 
