@@ -91,7 +91,6 @@ FIRST_SEEDS = {check_too_early: 119, shorten_an_enclosing_range: 43}
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
     plant(monkeypatch)
-    first = 119 if plant is check_too_early else 0  # few seeds show that bug, so begin with one that does
     first = FIRST_SEEDS.get(plant, 0)
     with pytest.raises(Violation, match=symptom):
         for seed in range(first, first + SEEDS):
