@@ -14,7 +14,6 @@ from weakref import WeakSet, WeakValueDictionary
 import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.client import Client
 from neumann.env import local
-from neumann.env.child import is_frozen
 from neumann.errors import NeumannError
 from neumann.format.names import Paths
 
@@ -118,6 +117,8 @@ def close_unreferenced() -> None:
 
 def needs_node_process(data_dir: str) -> bool:
     """For an `open` without settings: whether a node in this process would lock an application out."""
+    from neumann.env.child import is_frozen  # A sync client on Windows cannot load that module.
+
     if local.socket_address(data_dir) or local.will_restart(data_dir):
         return True
     runs_here = any(not isinstance(one.store, Client) for one in _open_in(os.path.realpath(data_dir)))
