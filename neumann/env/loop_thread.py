@@ -9,9 +9,10 @@ import asyncio
 import contextlib
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from typing import Any, Generic, TypeVar
-from weakref import WeakValueDictionary
 
 from neumann.env.identity import process_id
 from neumann.env.threads import check_gevent, start_thread
@@ -251,7 +252,7 @@ class Turns:
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
-        self._mutexes: WeakValueDictionary[str, _Mutex] = WeakValueDictionary()
+        self._mutexes: dict[str, weakref.ref[_Mutex]] = {}
         self._held: dict[int, tuple[str, ...]] = {}
 
     @contextlib.contextmanager
@@ -263,9 +264,7 @@ class Turns:
         outer = self._held.get(thread, ())
         if name in outer:
             raise BadInput(f"the update function of {name} can't update that row itself")
-        with self._guard:
-            mutex = self._mutexes.setdefault(name, _Mutex())
-        with contextlib.nullcontext() if outer else mutex.held():
+        with contextlib.nullcontext() if outer else self._mutex(name).held():
             self._held[thread] = (*outer, name)
             try:
                 yield
@@ -274,3 +273,13 @@ class Turns:
                     self._held[thread] = outer
                 else:
                     del self._held[thread]
+
+    def _mutex(self, name: str) -> _Mutex:
+        with self._guard:
+            reference = self._mutexes.get(name)
+            mutex = reference() if reference else None
+            if mutex is None:
+                mutex = _Mutex()
+                # A callback in Python, such as that of WeakValueDictionary, would swallow a Ctrl-C.
+                self._mutexes[name] = weakref.ref(mutex, partial(self._mutexes.pop, name))
+            return mutex
