@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from neumann.client.jobs import Job
     from neumann.client.models import TypedRow
     from neumann.client.queue import Queue
+    from neumann.client.row_change import RowChange
     from neumann.client.rows import Operation
     from neumann.client.tables import Table
     from neumann.client.transaction import Transaction, TransactionQueue, TransactionTable
@@ -64,10 +65,10 @@ __all__ = [
     "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Job", "Listing",
     "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem",
     "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository", "RestorableWindow",
-    "RestorePoint", "RestoreResult", "Row", "SharedStore", "SqlValue", "Status", "StepResult", "Store",
-    "SyncQueue", "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo",
-    "Transaction", "TransactionQueue", "TransactionTable", "TypedRow", "Verdict", "Verification", "Window",
-    "__version__", "connect", "key", "open", "split_key",
+    "RestorePoint", "RestoreResult", "Row", "RowChange", "SharedStore", "SqlValue", "Status", "StepResult",
+    "Store", "SyncQueue", "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table",
+    "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable", "TypedRow", "Verdict",
+    "Verification", "Window", "__version__", "connect", "key", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -82,6 +83,7 @@ _EXPORTS = {
     "client.jobs": "Job",
     "client.queue": "Queue",
     "client.models": "TypedRow",
+    "client.row_change": "RowChange",
     "client.rows": "Operation",
     "client.tables": "Table",
     "client.transaction": "Transaction TransactionQueue TransactionTable",

@@ -1,0 +1,31 @@
+"""`RowChange`: what `Repository.diff` and `Repository.history` yield, and what `Store.revert` undoes."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.client.rows import Row
+
+
+class RowChange(NamedTuple):
+    """One row in two states. `before` is None for an insert, and `after` is None for a delete.
+
+    All times are log times, in nanoseconds since 1970.
+    """
+
+    table: str
+    key: str
+    before: Row | None
+    after: Row | None
+    before_expires_ns: int | None
+    """When `before` was due to expire. None if it was permanent or absent."""
+    after_expires_ns: int | None
+    """When `after` was due to expire. None if it was permanent or absent."""
+    cluster_id: str
+    """The id of the cluster, as the status shows it."""
+    writes: int = 1
+    """How many log entries wrote the row or its expiry between the two states."""
+    index: int = 0  # type: ignore[assignment]  # shadows tuple.index
+    """The index of the last of those entries."""
+    time_ns: int = 0
+    """The time of that entry."""
