@@ -20,7 +20,7 @@ import click
 from click.core import ParameterSource
 
 from neumann.cli import output, settings
-from neumann.config import Config, SecurityConfig, decode, split_address
+from neumann.config import BackupConfig, Config, SecurityConfig, decode, split_address
 from neumann.errors import BadInput, ConfigError, NeumannError
 
 if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for each segment and needs none
@@ -145,13 +145,30 @@ class Call:
         """Whether the node is an embedded one that runs in --data-dir."""
         return self.admin is None and self.node_dir is not None and _is_shared(self.node_dir)
 
+    @cached_property
+    def backup(self) -> BackupConfig:
+        """The default repository and its retention: those of --config, else those of the embedded store that
+        runs in --data-dir, else the configured ones."""
+        configured = self.config.backup if self.config is not None else BackupConfig()
+        if not self.is_local or (self.config_path and configured.repo):
+            return configured
+        reported = self._status.get("backup_settings", {})  # releases up to 0.4.0 report none
+        if not reported.get("repo"):
+            return configured
+        known = {field.name for field in fields(BackupConfig)}
+        return BackupConfig(**{name: value for name, value in reported.items() if name in known})
+
+    @cached_property
+    def _status(self) -> dict[str, Any]:
+        return dict(self.node.get("/admin/status").body)
+
     def _embedded_key_file(self) -> str:
         """Commands that write a node's rows also call `refuse_clear_text`, so the others can continue without
         a reply."""
         if not self.is_local:
             return ""
         try:
-            key_file = self.node.get("/admin/status").body.get("encryption_key_file")
+            key_file = self._status.get("encryption_key_file")
         except NeumannError:
             key_file = None
         if key_file is None:

@@ -154,11 +154,11 @@ target_options = functools.partial(_with, _TARGET_OPTIONS, "target", TargetOptio
 
 
 def configured_repo(call: Call, archive: ArchiveOptions) -> str:
-    """--repo. Without --repo and --wal-dir, [backup] repo of the configuration; "" if there is none. That one
+    """--repo. Without --repo and --wal-dir, that of `Call.backup`; "" if there is none. That one
     is the operator's own, and may be built with links."""
-    if archive.repo or archive.wal_dir or call.config is None:
+    if archive.repo or archive.wal_dir:
         return local(archive.repo)
-    return resolve_location(call.config.backup.repo)
+    return resolve_location(call.backup.repo)
 
 
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
@@ -187,7 +187,10 @@ def open_repository(
 
     name = resolve_location(repo) or configured_repo(call, ArchiveOptions())
     if not name:
-        raise BadInput("no repository is named", remedy="give --repo R, or set [backup] repo")
+        raise BadInput(
+            "no repository is named",
+            remedy="give --repo R, or --data-dir of a protected store that is open, or set [backup] repo",
+        )
     with open_backends(profile) as files:
         if create:
             files.backend(name).make_directory()

@@ -74,6 +74,8 @@ async def running(
         stack.push_async_callback(node.stop)
         watch_callbacks(node)
         node.admin.status_parts.append(lambda: {"is_embedded": is_embedded})
+        if is_embedded:
+            node.admin.status_parts.append(lambda: _embedded_settings(node.config))
         Protection(node).start()
         rpc_server = rpc.RpcServer(node, guard)
         stack.push_async_callback(rpc_server.close)
@@ -111,3 +113,10 @@ def watch_callbacks(node: Node) -> None:
 def _is_ours(error: Exception) -> bool:
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     return any(str(frame.f_globals.get("__name__")).startswith("neumann.") for frame in frames)
+
+
+def _embedded_settings(config: Config) -> dict[str, object]:
+    """What commands need to know about a store that has no configuration file."""
+    names = "repo", "backup_every", "keep_snapshot_days", "keep_full_days", "keep_weekly_days", "keep_min"
+    backup = {name: getattr(config.backup, name) for name in names}
+    return {"data_dir": config.node.data_dir, "backup_settings": backup}

@@ -29,8 +29,10 @@ from neumann.format.times import NS_PER_S, time_text
 _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
-def _keep(call: Call, days: int | None = None, least: int | None = None) -> Keep:
-    return Keep.of(call.config.backup if call.config is not None else BackupConfig(), days, least)
+def _keep(call: Call, repo: str | None, days: int | None = None, least: int | None = None) -> Keep:
+    """An embedded store's retention applies to its own repository, and not to one that --repo names."""
+    configured = call.config.backup if call.config is not None else BackupConfig()
+    return Keep.of(configured if repo else call.backup, days, least)
 
 
 @subcommand("backup-list")
@@ -43,7 +45,7 @@ def backup_list(call: Call, repo: str | None) -> None:
     """
     with open_repository(call, repo) as repository:
         report = check(call, repository, QUICK)
-        body = listing.listing_json(repository, _keep(call), time.time_ns(), report)
+        body = listing.listing_json(repository, _keep(call, repo), time.time_ns(), report)
     finish(call, report, body, list(_list_lines(body)))
 
 
@@ -110,7 +112,7 @@ def expire(
     One run marks files for deletion, and a run at least an hour later deletes them. Until then, backup-pin
     can still keep a backup.
     """
-    keep, running = _keep(call, keep_days, keep_min), running_timeline(call)
+    keep, running = _keep(call, repo, keep_days, keep_min), running_timeline(call)
     if keep_weekly_days is not None:
         keep = keep._replace(weekly_days=keep_weekly_days)
     with open_repository(call, repo) as repository, output.progress("deleting", quiet=call.quiet) as advance:
