@@ -6,6 +6,7 @@ healthcheck.py  the HEALTHCHECK of the image
 commands.py     its commands, and the module of each
 call.py         the options that all commands share
 options.py      --repo, --data-dir and recovery targets
+row_keys.py     --key-json, and how tuple keys are shown
 settings.py     finds and reads the configuration file
 security.py     checks the files and settings of [security]
 http_client.py  the client of a node's HTTP port

@@ -35,6 +35,7 @@ from neumann.cli.options import (
     open_backends,
     open_repository,
 )
+from neumann.cli.row_keys import key_json_option, key_of, key_text
 from neumann.env import Files
 from neumann.errors import NeumannError, NotFound
 from neumann.format import names
@@ -140,6 +141,7 @@ def _survey_lines(survey: Survey, body: dict[str, Any]) -> list[str]:
 @archive_options
 @click.option("--table", metavar="T", help="Only rows of this table.")
 @click.option("--key", metavar="K", help="Only rows with this key.")
+@key_json_option
 @click.option("--op", type=click.Choice(sorted(search_engine.OPERATIONS)), help="Only this operation.")
 @click.option("--from", "since", metavar="TIME", help='Only from this time on, such as "1 hour ago".')
 @click.option("--to", "until", metavar="TIME", help="Only up to this time.")
@@ -155,6 +157,7 @@ def wal_search(
     archive: ArchiveOptions,
     table: str | None,
     key: str | None,
+    key_json: str | None,
     op: str | None,
     since: str | None,
     until: str | None,
@@ -165,6 +168,8 @@ def wal_search(
     restore --until-index N --exclusive restores the state before entry N. Exits 4 or 5 if a part of the
     log could not be read.
     """
+    if key_json is not None:
+        key = key_of(key, key_json)
     times = [parse_time(text, time.time_ns()) if text else 0 for text in (since, until)]
     problems: list[NeumannError] = []
     with open_backends() as files:
@@ -194,7 +199,7 @@ def wal_search(
 
 def _search_text(body: dict[str, Any]) -> str:
     rows = [
-        (e["index"], e["time"], e["timeline"], e["op"], f"{e['table']}/{e['key']}", _remark(e))
+        (e["index"], e["time"], e["timeline"], e["op"], f"{e['table']}/{key_text(e['key'])}", _remark(e))
         for e in body["entries"]
     ]
     text = [output.table(("index", "time", "timeline", "op", "row", ""), rows)] if rows else ["nothing found"]

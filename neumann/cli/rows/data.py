@@ -13,6 +13,7 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.row_keys import key_json_option, key_of, key_text
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge
@@ -38,17 +39,25 @@ def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
 
 @subcommand("get")
 @click.argument("table")
-@click.argument("key")
+@click.argument("key", required=False)
+@key_json_option
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @archive_options
 @target_options
 def get(
-    call: Call, table: str, key: str, stale: bool, archive: ArchiveOptions, target: TargetOptions
+    call: Call,
+    table: str,
+    key: str | None,
+    key_json: str | None,
+    stale: bool,
+    archive: ArchiveOptions,
+    target: TargetOptions,
 ) -> None:
     """Print a row's value as JSON, or with --until... its earlier value. Exits 10 if it is absent.
 
     --format json adds its revision and time.
     """
+    key = key_of(key, key_json)
     if archive.is_given or target.is_given:
         if (past_row := _past(call, archive, target, stale).get(table, key)) is None:
             raise NotFound(f"{table}/{key} did not exist at that point")
@@ -73,7 +82,8 @@ def _row_json(row: Row) -> dict[str, Any]:
 
 @subcommand("put")
 @click.argument("table")
-@click.argument("key")
+@click.argument("key", required=False)
+@key_json_option
 @click.argument("value", metavar="JSON", required=False)
 @click.option("--if-absent", is_flag=True, help="Write only if there is no such row.")
 @click.option("--if-revision", type=click.IntRange(0), metavar="N", help="Only if the row has this revision.")
@@ -81,13 +91,18 @@ def _row_json(row: Row) -> dict[str, Any]:
 def put(
     call: Call,
     table: str,
-    key: str,
+    key: str | None,
+    key_json: str | None,
     value: str | None,
     if_absent: bool,
     if_revision: int | None,
     expires_in: float | None,
 ) -> None:
     """Write a row and print its revision. Without JSON, or with -, the value is read from standard input."""
+    if key_json is not None and value is None:  # the argument after TABLE is the value
+        value = key
+        key = None
+    key = key_of(key, key_json)
     from_input = value is None or value == "-"
     most = HTTP_BODY_BYTES_MAX
     # It may be UTF-16 from Windows.
@@ -111,13 +126,14 @@ def put(
 
 @subcommand("delete")
 @click.argument("table")
-@click.argument("key")
+@click.argument("key", required=False)
+@key_json_option
 @click.option("--if-revision", type=click.IntRange(0), metavar="N", help="Only if the row has this revision.")
-def delete(call: Call, table: str, key: str, if_revision: int | None) -> None:
+def delete(call: Call, table: str, key: str | None, key_json: str | None, if_revision: int | None) -> None:
     """Delete a row, or do nothing if it is absent. Prints the revision of the delete."""
     reply = call.node.request(
         "DELETE",
-        path_of(table, key),
+        path_of(table, key_of(key, key_json)),
         headers=_conditions(False, if_revision),
     )
     call.show(reply.body, lambda: f"revision {reply.body['revision']}")
@@ -192,7 +208,7 @@ def scan(
 ) -> None:
     """Print rows, or with --until... earlier rows, one per line: key, revision, value.
 
-    With --format json each line is a JSON object.
+    With --format json each line is a JSON object. A terminal shows the parts of a tuple key.
     """
     if archive.is_given or target.is_given:
         past = _past(call, archive, target, stale)
@@ -215,7 +231,9 @@ def scan(
 def _row_text(call: Call, row: dict[str, Any]) -> str:
     if call.as_json:
         return json.dumps(row, ensure_ascii=False)
-    return f"{output.one_line(row['key'])}\t{row['revision']}\t{json.dumps(row['value'], ensure_ascii=False)}"
+    # A script passes the first column to other commands, so it gets the stored key.
+    key = key_text(row["key"]) if sys.stdout.isatty() else output.one_line(row["key"])
+    return f"{key}\t{row['revision']}\t{json.dumps(row['value'], ensure_ascii=False)}"
 
 
 @subcommand("stats")

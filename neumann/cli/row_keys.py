@@ -1,0 +1,64 @@
+"""Tuple keys on the command line: they are typed and shown as a JSON array of their parts."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+import click
+
+from neumann.cli import output
+from neumann.errors import BadInput
+from neumann.format import tuple_keys
+
+_PARTS = 'strings, integers, {"$uuid": "..."} and {"$time": "2026-01-31T12:00:00Z"}'
+
+key_json_option = click.option(
+    "--key-json", metavar="ARRAY", help=f"A tuple key, such as '[\"ann\", 43]'. Its parts are {_PARTS}."
+)
+
+
+def key_of(key: str | None, key_json: str | None) -> str:
+    """The stored key, from exactly one of KEY and --key-json."""
+    if key_json is None:
+        if key is None:
+            raise click.UsageError("Missing argument 'KEY', or --key-json.", click.get_current_context())
+        return key
+    if key is not None:
+        raise BadInput("a key and --key-json are mutually exclusive", remedy="give one")
+    try:
+        parts = json.loads(key_json)
+        if not isinstance(parts, list) or not parts:
+            raise ValueError("it is not an array with at least one part")
+        stored = tuple_keys.key(*map(_part_from_json, parts))
+        stored.encode()  # JSON can spell a lone surrogate, which no key may contain
+    except (ValueError, RecursionError, BadInput) as error:
+        reason = error.message if isinstance(error, BadInput) else error
+        raise BadInput(f"invalid --key-json: {reason}", remedy=f"give a JSON array of {_PARTS}") from error
+    return stored
+
+
+def key_text(key: str) -> str:
+    """A key for people, on one line. A tuple key has the form that --key-json accepts."""
+    try:
+        parts = tuple_keys.split_key(key)
+    except BadInput:  # an ordinary key
+        parts = ()
+    return output.one_line(json.dumps(parts, ensure_ascii=False, default=_part_to_json) if parts else key)
+
+
+def _part_from_json(part: Any) -> Any:
+    match part:
+        case {"$uuid": str() as text, **rest} if not rest:
+            return UUID(text)
+        case {"$time": str() as text, **rest} if not rest:
+            return datetime.fromisoformat(text)
+    return part
+
+
+def _part_to_json(part: UUID | datetime) -> dict[str, str]:
+    if isinstance(part, UUID):
+        return {"$uuid": str(part)}
+    return {"$time": part.isoformat().replace("+00:00", "Z")}
