@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from neumann.backup.manage import DeletedBackup, Pin
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
+    from neumann.changes.bounds import Bound
+    from neumann.changes.compare import RowChanges
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
     from neumann.client.jobs import Job
     from neumann.client.models import TypedRow
@@ -61,14 +63,15 @@ if TYPE_CHECKING:
 __version__ = "0.5.0"
 
 __all__ = [
-    "BackupInfo", "BackupResult", "Change", "Check", "Client", "CopyInfo", "CopyResult", "CopyStatus",
-    "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held", "Job", "Listing",
-    "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin", "Problem",
-    "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository", "RestorableWindow",
-    "RestorePoint", "RestoreResult", "Row", "RowChange", "SharedStore", "SqlValue", "Status", "StepResult",
-    "Store", "SyncQueue", "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table",
-    "TimelineInfo", "Transaction", "TransactionQueue", "TransactionTable", "TypedRow", "Verdict",
-    "Verification", "Window", "__version__", "connect", "key", "open", "split_key",
+    "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
+    "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held",
+    "Job", "Listing", "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin",
+    "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository",
+    "RestorableWindow", "RestorePoint", "RestoreResult", "Row", "RowChange", "RowChanges", "SharedStore",
+    "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable", "SyncTransaction",
+    "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue",
+    "TransactionTable", "TypedRow", "Verdict", "Verification", "Window", "__version__", "connect", "key",
+    "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -79,6 +82,8 @@ _EXPORTS = {
     "backup.manage": "DeletedBackup Pin",
     "backup.take": "BackupResult",
     "backup.verify": "Verification",
+    "changes.bounds": "Bound",
+    "changes.compare": "RowChanges",
     "client": "Change Check Client Delete Extend Held Put Row Store",
     "client.jobs": "Job",
     "client.queue": "Queue",

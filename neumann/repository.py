@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Literal
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.archive.targets import Target, parse_target, parse_time
+from neumann.archive.targets import Target, datetime_text, parse_target, parse_time
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.access import opened
@@ -17,13 +18,14 @@ from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.interfaces import Env
 from neumann.env.owner import PathLike, absolute_path, check_links, give_to_owner, path_text
 from neumann.errors import BadInput
-from neumann.format.times import time_text
 from neumann.progress import Progress
 from neumann.restore.adopt import stored_node_id
 from neumann.restore.execute import execute_plan
 from neumann.restore.plan import Request
 
 if TYPE_CHECKING:
+    from neumann.changes.bounds import Bound
+    from neumann.changes.compare import RowChanges
     from neumann.past import PastState
 
 _EMBEDDED = "embedded"
@@ -158,6 +160,98 @@ class Repository:
             with planned_in_scratch(env, target, files, timeline=timeline) as plan:
                 return open_planned(env, plan, progress)
 
+    def diff(
+        self,
+        since: datetime | int | str | Bound,
+        until: datetime | int | str | Bound = "latest",
+        tables: Iterable[str] | None = None,
+        prefix: str = "",
+        timeline: str = "",
+        *,
+        progress: Progress | None = None,
+    ) -> RowChanges:
+        """List the rows whose value or expiry differs between two states. `Store.revert` undoes them.
+
+        The bounds may lie on either side of a restore. Locks, jobs and other internal tables are left out.
+        Only archived log counts, so call `wait_protected` on a running store first. Like `open_at`, this
+        needs disk space in TMPDIR. Its memory does not grow with the number of changes.
+
+        Args:
+            since: The earlier state: an aware datetime, a time such as "15 minutes ago", an index, the name
+                of a restore point or a backup, or a bound of an earlier result.
+            until: The later state, in the same forms, or "latest".
+            tables: Compare only these tables.
+            prefix: Compare only the keys that begin with this.
+            timeline: Find both bounds on this timeline or its ancestors.
+            progress: Called with the number of log entries replayed, and their total.
+
+        Returns:
+            An iterator of `RowChange`, in the order of table and key. Its `since` and `until` are the exact
+            bounds.
+
+        Raises:
+            BeyondArchive: A bound is outside the restorable windows.
+            ArchiveGap: Log between the bounds is missing.
+            Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            BadInput: A bound is invalid, `since` is after `until`, or a table is internal.
+
+        Example:
+            ```python
+            for change in repo.diff("15 minutes ago", "5 minutes ago", tables=["orders"]):
+                print(change.key, change.before, change.after)
+            ```
+        """
+        from neumann.changes.compare import diff
+
+        with opened(self.location, self._key_file) as (env, files):
+            return diff(env, files, since, until, tables, prefix, timeline, progress=progress)
+
+    def history(
+        self,
+        table: str,
+        key: str,
+        since: datetime | int | str | Bound | None = None,
+        until: datetime | int | str | Bound = "latest",
+        timeline: str = "",
+        *,
+        progress: Progress | None = None,
+    ) -> RowChanges:
+        """List each write, delete and change of expiry that led to the state of one row at `until`.
+
+        Writes whose condition failed and resent writes do not appear. Writes that a restore undid appear only
+        on their own `timeline`. If `since` lies among them, the first change is that of the restore.
+
+        Args:
+            table: The name of the table.
+            key: The key of the row.
+            since: List the changes after this state, a bound as in `diff`. The default is the oldest
+                restorable state whose log is kept.
+            until: List the changes up to this state.
+            timeline: Find both bounds on this timeline or its ancestors.
+            progress: Called with the number of log entries replayed, and their total.
+
+        Returns:
+            An iterator of `RowChange`, oldest first. Each has the `index` and `time_ns` of its log entry.
+
+        Raises:
+            BeyondArchive: A bound is outside the restorable windows.
+            ArchiveGap: Log between the bounds is missing.
+            Corrupt: Log between the bounds, or a backup that is needed, is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            BadInput: A bound is invalid, `since` is after `until`, or a table is internal.
+
+        Example:
+            ```python
+            for change in repo.history("orders", "1042", since="1 day ago"):
+                print(change.index, change.after)
+            ```
+        """
+        from neumann.changes.compare import history
+
+        with opened(self.location, self._key_file) as (env, files):
+            return history(env, files, table, key, since, until, timeline, progress=progress)
+
     def expire(
         self,
         *,
@@ -184,7 +278,7 @@ class Repository:
 
     def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:
         """Keep the backup with this id or name regardless of its age, forever or `until` a time."""
-        until_ns = None if until is None else parse_time(_time_text(until))
+        until_ns = None if until is None else parse_time(datetime_text(until))
         with opened(self.location, self._key_file) as (_, files):
             return manage.pin(files, backup, until_ns)
 
@@ -233,12 +327,5 @@ def _target(
         )
     if not isinstance(index, int | None) or not isinstance(name, str | None):
         raise BadInput("until_index must be an int, and until_name a str")
-    text = until if isinstance(until, str | None) else _time_text(until)
+    text = until if isinstance(until, str | None) else datetime_text(until)
     return parse_target(text, index, name, exclusive, now_ns=env.clock.wall_ns())
-
-
-def _time_text(time: object) -> str:
-    if not isinstance(time, datetime) or time.utcoffset() is None:
-        raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
-    microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
-    return time_text(max(0, microseconds) * 1000)

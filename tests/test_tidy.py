@@ -32,7 +32,7 @@ LAYERS = (
     ("shared",),
     ("embedded",),
     ("repository",),
-    ("past",),
+    ("past", "changes"),
     ("server", "client"),
     ("protection",),
     ("node",),

@@ -6,7 +6,7 @@ A time needs a zone: `Z`, `UTC` or an offset, or it is in seconds since 1970. Se
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from enum import Enum
 from typing import NamedTuple
 
@@ -124,6 +124,20 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     if seconds < 0:
         raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)
     return seconds * NS_PER_S + _fraction_ns(fraction)
+
+
+def is_time(text: str) -> bool:
+    """Whether the text has the form of a time. `parse_time` may still refuse it, as for a missing zone."""
+    text = text.strip()
+    return any(form.fullmatch(_as_iso(text) or text) for form in (_AGO, _EPOCH, _TIME))
+
+
+def datetime_text(time: object) -> str:
+    """The text of an aware datetime; BadInput for anything else."""
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
+    microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    return time_text(max(0, microseconds) * 1000)
 
 
 def _as_iso(text: str) -> str:

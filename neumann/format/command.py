@@ -72,6 +72,11 @@ class Expiring(NamedTuple):
     origin: tuple[int, int] | None = None
 
 
+def is_internal_table(table: str) -> bool:
+    """Whether the store itself maintains this table, for expiry, locks or jobs (client/jobs.py)."""
+    return table in (EXPIRY_TABLE, LOCK_TABLE, LOCK_QUEUE_TABLE) or table.startswith("neumann_jobs_")
+
+
 def table_end(table: str) -> str:
     """The exclusive end of a table's rows: an address after all of them, and before any other table's."""
     return table + chr(ord(SEPARATOR) + 1)

@@ -89,6 +89,21 @@ class History(NamedTuple):
             return False
         return self.records[: len(other.records)] == other.records
 
+    def shared_index(self, other: History) -> int:
+        """The last index that both lineages have. It is above any index if they are the same."""
+        shared = len({*self.records} & {*other.records})
+        forks = [one.records[shared].fork_index for one in (self, other) if len(one.records) > shared]
+        return min(forks, default=1 << 64)
+
+    def undone_ns(self, written_ns: int) -> int:
+        """The time between the targets of an operator's restores and those restores, since `written_ns`.
+        It does not count toward the expiry of a row."""
+        return sum(
+            max(0, record.time_ns - record.fork_time_ns)
+            for record in self.records
+            if record.parent is not None and not record.is_automatic and record.fork_time_ns >= written_ns
+        )
+
     def child(self, new: HistoryRecord) -> History:
         """This history with one more timeline."""
         assert new.parent == self.timeline

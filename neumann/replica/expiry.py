@@ -183,7 +183,7 @@ class Expiry:
             return _Due(applied_ns + has_ns, address, revision)
         if self._log_ahead_ns is None:  # from now on, a jump of the clocks does not count
             self._log_ahead_ns = self._log_time.now_ns() - now_ns
-        ends_ns = written_ns + _undone_ns(self._history, written_ns) + has_ns - self._log_ahead_ns
+        ends_ns = written_ns + self._history.undone_ns(written_ns) + has_ns - self._log_ahead_ns
         if self._is_portless:
             return _Due(ends_ns, address, revision)
         return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
@@ -262,12 +262,3 @@ class Expiry:
 
     def flush(self) -> None:
         """Nothing is buffered."""
-
-
-def _undone_ns(history: History, written_ns: int) -> int:
-    """The time between the targets of an operator's restores and those restores, since `written_ns`."""
-    return sum(
-        max(0, record.time_ns - record.fork_time_ns)
-        for record in history.records
-        if record.parent is not None and not record.is_automatic and record.fork_time_ns >= written_ns
-    )

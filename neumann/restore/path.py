@@ -378,6 +378,7 @@ def _name_other_timeline(
             f"timeline {lineage.timeline}, which was left by a restore, has it: --timeline {lineage.timeline}"
         )
         refusal.remedy = f"{there}; {refusal.remedy}" if refusal.remedy else there
+        refusal.detail = {**refusal.detail, "timeline": str(lineage.timeline)}
         return
 
 

@@ -46,6 +46,7 @@ from neumann.machine.apply import Rows, apply_data, needed_rows, rows_of_batches
 from neumann.machine.state import MachineState, apply_special
 from neumann.progress import Progress
 from neumann.snapshot.publish import open_published, table_path
+from neumann.store.cache import BlockCache
 from neumann.store.jobs import FLUSH_FRAMES, VERIFY, rows_of
 from neumann.store.memtable import sorted_runs
 from neumann.store.merge import BLOCKS_PER_READ, merge, without_tombstones
@@ -72,8 +73,16 @@ class ContentSummary(NamedTuple):
 class Replay:
     """A state that advances from a snapshot to a cut. `directory` has the snapshot's tables."""
 
-    def __init__(self, disk: Disk, directory: str, snapshot: Manifest, stretches: Sequence[Stretch]) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        directory: str,
+        snapshot: Manifest,
+        stretches: Sequence[Stretch],
+        cache: BlockCache | None = None,
+    ) -> None:
         self.entries = 0
+        self._cache = cache
         self._disk = disk
         self._directory = directory
         self._stretches = stretches
@@ -82,7 +91,7 @@ class Replay:
         self._snapshot = snapshot
         self._block_bytes = snapshot.block_bytes
         self._refs = snapshot.tables
-        self._tables = [Table(disk, self._path(ref.digest), ref) for ref in snapshot.tables]
+        self._tables = [Table(disk, self._path(ref.digest), ref, cache) for ref in snapshot.tables]
         self._helpers = helpers.Helpers(helpers.useful_count(disk))
         self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
         self._rows: Rows | None = None
@@ -210,7 +219,7 @@ class Replay:
     def _add(self, ref: TableRef | None) -> None:
         if ref is not None:
             self._refs = (ref, *self._refs)
-            self._tables.insert(0, Table(self._disk, self._path(ref.digest), ref))
+            self._tables.insert(0, Table(self._disk, self._path(ref.digest), ref, self._cache))
 
     def _merge(self, count: int) -> None:
         """Merge the newest tables, which this replay has written."""

@@ -70,6 +70,6 @@ FAULTS = {
         [_patch("restore.plan:_refuse_slow_clock", " and _has_several_members(catalog, path)", "")],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
-        0, ("expiry",), [_patch("replica.expiry:_undone_ns", " and not record.is_automatic", "")]
+        0, ("expiry",), [_patch("format.history:History.undone_ns", " and not record.is_automatic", "")]
     ),
 }

@@ -1,0 +1,7 @@
+"""What changed between two states in a repository: `Repository.diff` and `Repository.history`.
+
+bounds.py    finds the state that a bound means
+spans.py     replays the log between two states
+compare.py   turns that into changed rows
+spool.py     keeps intermediate results on disk
+"""
