@@ -1,8 +1,9 @@
-"""Rows that are read without a node: from a snapshot, or from a recovery target in the archive."""
+"""Rows that are read without a node: from a data directory, a snapshot, or a recovery target."""
 
 from __future__ import annotations
 
 import signal
+import time
 
 from neumann.backup.restoring import planned_in_scratch
 from neumann.cli import output, settings
@@ -22,6 +23,7 @@ from neumann.errors import BadInput
 from neumann.format.times import time_text
 from neumann.past import PastState, check_same_cluster, open_newest, open_planned, open_snapshot
 from neumann.runtime import file_env
+from neumann.tools.stopped_store import StoppedStore, read_stopped
 
 
 def open_state(
@@ -42,9 +44,21 @@ def open_state(
     if snapshot is not None:
         return open_snapshot(RealDisk(), settings.absolute(snapshot))
     assert data_dir is not None
-    state = open_newest(RealDisk(), settings.absolute(data_dir))
+    return open_directory(data_dir)
+
+
+def open_directory(data_dir: str) -> PastState:
+    """All rows of a stopped store without peers. Otherwise the newest snapshot, with a warning."""
+    root = settings.absolute(data_dir)
+    store = read_stopped(RealDisk(), root)
+    if isinstance(store, StoppedStore):
+        return PastState(store.view, store.manifest, time.time_ns())  # rows age while the store is stopped
+    state = open_newest(RealDisk(), root)
     taken = time_text(state.time_ns) if state.time_ns else "the beginning"
-    call.note(f"the snapshot at index {state.index:,} of {taken}; later writes are not included")
+    output.remark(
+        f"warning: only a snapshot of {root} can be read, because {store.reason}. "
+        f"It is at index {state.index:,} of {taken}; later writes are not included"
+    )
     return state
 
 

@@ -16,7 +16,7 @@ from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, 
 from neumann.cli.row_keys import key_json_option, key_of, key_text
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
-from neumann.errors import BadInput, NotFound, TooLarge
+from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
 from neumann.format import values
 from neumann.format.command import pack_value
 from neumann.format.limits import HTTP_BODY_BYTES_MAX
@@ -55,7 +55,7 @@ def get(
 ) -> None:
     """Print a row's value as JSON, or with --until... its earlier value. Exits 10 if it is absent.
 
-    --format json adds its revision and time.
+    --format json adds its revision and time. --data-dir also reads a stopped store.
     """
     key = key_of(key, key_json)
     if archive.is_given or target.is_given:
@@ -63,10 +63,33 @@ def get(
             raise NotFound(f"{table}/{key} did not exist at that point")
         row = _row_json(past_row)
     else:
-        reply = call.node.get(path_of(table, key), {"stale": stale})
-        revision, time = int(reply.headers["etag"].strip('"')), reply.headers["x-neumann-time"]
-        row = {"key": key, "value": reply.body, "revision": revision, "time": time}
+        row = _current_row(call, table, key, stale)
     call.show({"table": table, **row}, lambda: json.dumps(row["value"], ensure_ascii=False))
+
+
+def _current_row(call: Call, table: str, key: str, stale: bool) -> dict[str, Any]:
+    """The row from the node, or from the files in --data-dir if no node listens."""
+    try:
+        reply = call.node.get(path_of(table, key), {"stale": stale})
+    except Unavailable as error:
+        is_stopped = isinstance(error.__context__, FileNotFoundError | ConnectionRefusedError)
+        if not is_stopped or call.admin is not None or call.node_dir is None:
+            raise
+        return _stored_row(call.node_dir, table, key)
+    revision = int(reply.headers["etag"].strip('"'))
+    return {"key": key, "value": reply.body, "revision": revision, "time": reply.headers["x-neumann-time"]}
+
+
+def _stored_row(data_dir: str, table: str, key: str) -> dict[str, Any]:
+    from neumann.cli.offline import open_directory  # takes longer to import than a request to a node
+
+    try:
+        state = open_directory(data_dir)
+    except NotFound as error:  # its exit code would mean that the row is absent
+        raise Unavailable(f"{data_dir} holds no store", remedy="check --data-dir") from error
+    if (row := state.get(table, key)) is None:
+        raise NotFound(f"{table}/{key_text(key)} does not exist at index {state.index:,}")
+    return _row_json(row)
 
 
 def _past(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: bool) -> PastState:

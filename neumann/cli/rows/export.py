@@ -35,7 +35,7 @@ from neumann.tools.streams import private_output
 @click.option("--raw", is_flag=True, help="CSV: do not escape text that starts with = + - or @.")
 @click.option("--output", "path", metavar="FILE", help="Write to FILE, with mode 0640 or stricter.")
 @click.option(
-    "--data-dir", metavar="DIR", help="Read the embedded store that runs in DIR, or else its newest snapshot."
+    "--data-dir", metavar="DIR", help="Read the store in DIR. Warns if only a snapshot can be read."
 )
 @click.option("--snapshot", metavar="DIR", help="Read this snapshot.")
 @archive_options

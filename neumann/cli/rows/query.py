@@ -25,7 +25,7 @@ _Body = dict[str, Any]
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @click.option("--rows-max", type=click.IntRange(1), metavar="N", help="Fail if there are more rows.")
 @click.option(
-    "--data-dir", metavar="DIR", help="Read the embedded store that runs in DIR, or else its newest snapshot."
+    "--data-dir", metavar="DIR", help="Read the store in DIR. Warns if only a snapshot can be read."
 )
 @click.option("--snapshot", metavar="DIR", help="Read this snapshot, without a server.")
 @archive_options
