@@ -19,6 +19,11 @@ class _Default(float):
     """Tells the default of `timeout_s` from the same number passed by the caller."""
 
 
+class _DefaultName(str):
+    """The same for `node_id`."""
+
+
+NODE_ID = _DefaultName("embedded")
 TIMEOUT_S = _Default(10.0)
 ROW_CACHE_BYTES = 32 * 1024 * 1024
 
@@ -26,7 +31,7 @@ ROW_CACHE_BYTES = 32 * 1024 * 1024
 def open(
     path: PathLike,
     *,
-    node_id: str = "embedded",
+    node_id: str = NODE_ID,
     listen: str = "",
     advertise: str = "",
     peers: Mapping[str, str] | Sequence[str] | None = None,
@@ -46,7 +51,8 @@ def open(
 
     Args:
         path: The data directory, which is created if needed.
-        node_id: The name of this node in its cluster.
+        node_id: The name of this node in its cluster. If it is omitted, a store without peers keeps the name
+            that it has.
         listen: The `host:port` that serves peers and clients.
         advertise: The address at which others reach this node, if it differs from `listen`.
         peers: The members of the cluster, as `{id: "host:port"}`.
@@ -81,10 +87,12 @@ def open(
             "neumann.open needs Linux or macOS", remedy="on Windows use neumann.connect, or WSL"
         )
     from neumann.embedded import sharing
-    from neumann.embedded.options import options_of
+    from neumann.embedded.options import default_node_id, options_of
     from neumann.env import owner
     from neumann.errors import BadInput
 
+    if node_id is NODE_ID:
+        node_id = str(NODE_ID) if peers else default_node_id(path)
     named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
     options = options_of(
         path,

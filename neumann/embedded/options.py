@@ -13,8 +13,12 @@ import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.backends import location
 from neumann.client import arguments
 from neumann.config import BackupConfig, Config, SecurityConfig, from_names
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
 from neumann.env.owner import absolute_path, path_text, refusal_of_root
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
+from neumann.format.names import Paths
+from neumann.format.node_files import decode_identity
 
 NODE_ID = "embedded"
 _WHERE = "neumann.open"
@@ -80,6 +84,21 @@ def options_of(
         arguments.seconds("timeout_s", timeout_s),
         row_cache_bytes,
     )
+
+
+def default_node_id(path: Any) -> str:
+    """The name of the sole member in this directory, such as a restored copy. Otherwise NODE_ID."""
+    disk = RealDisk()
+    paths = Paths(absolute_path(path))
+    try:
+        stored = decode_identity(read_file(disk, paths.identity), paths.identity).node_id
+        if stored == NODE_ID:
+            return NODE_ID
+        from neumann.node.startup import look  # a shared store does not load the node otherwise
+
+        return stored if look(disk, paths).sole_voter else NODE_ID
+    except (OSError, NeumannError):  # the directory is new, or the start reports what is wrong with it
+        return NODE_ID
 
 
 def config_of(data_dir: str, node_id: str, settings: Mapping[str, object]) -> Config:

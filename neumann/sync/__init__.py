@@ -25,7 +25,7 @@ from neumann import opening
 from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row
 from neumann.config import SecurityConfig
 from neumann.env.threads import check_gevent
-from neumann.opening import ROW_CACHE_BYTES, TIMEOUT_S
+from neumann.opening import NODE_ID, ROW_CACHE_BYTES, TIMEOUT_S
 from neumann.sync.store import Store
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ __all__ = ["Change", "Check", "Delete", "Extend", "Held", "Put", "Row", "Store",
 def open(
     path: PathLike,
     *,
-    node_id: str = "embedded",
+    node_id: str = NODE_ID,
     listen: str = "",
     advertise: str = "",
     peers: Mapping[str, str] | Sequence[str] | None = None,
@@ -62,7 +62,8 @@ def open(
 
     Args:
         path: The data directory, which is created if needed.
-        node_id: The name of this node in its cluster.
+        node_id: The name of this node in its cluster. If it is omitted, a store without peers keeps the name
+            that it has.
         listen: The `host:port` that serves peers and clients.
         advertise: The address at which others reach this node, if it differs from `listen`.
         peers: The members of the cluster, as `{id: "host:port"}`.
