@@ -17,6 +17,12 @@ const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padSta
 // Control characters would hide or reorder what follows them.
 const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "\\n" : escaped(found)));
 
+// An embedded store has no configuration file, so a command finds it by its directory.
+function forThisStore(command) {
+  if (!status.data_dir || / --(data-dir|admin)\b/.test(command)) return command;
+  return `${command} --data-dir ${quoted(status.data_dir)}`;
+}
+
 function duration(time) {
   const [size, unit] = UNITS.find(([size]) => time >= size) ?? UNITS.at(-1);
   return `${time < size ? "<1" : Math.floor(time / size)} ${unit}`;

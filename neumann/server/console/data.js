@@ -1,6 +1,8 @@
 // The read-only view of tables, rows and SQL results. The node enforces the token's role.
 
-const PAGE_ROWS = 50, SQL_ROWS_SHOWN = 500, CELL_CHARS = 200;
+const PAGE_ROWS = 50, SQL_ROWS_SHOWN = 500, CELL_CHARS = 200, FIELDS_SHOWN = 20;
+const INTERNAL_TABLE = /^(locks$|neumann_)/;
+const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
 let scan = null; // { table, prefix, cursors }: the last cursor starts the page that is shown
 let latestRead = 0;
@@ -10,8 +12,52 @@ const exactNumbers = (key, value, context) => (
   typeof value === "number" && context && context.source !== `${value}` ? JSON.rawJSON(context.source) : value);
 const isNumber = (value) => typeof value === "number" || JSON.isRawJSON?.(value);
 
+// One part of a tuple key (format/tuple_keys.py) as JSON, or null if the text is not such a part.
+function partJson(part) {
+  const text = part.slice(2);
+  if (/^s:([^\x00-,]|,[01][\da-f]|,2[\da-c])*$/.test(part)) {
+    return JSON.stringify(text.replace(/,(..)/g, (_, code) => String.fromCharCode(parseInt(code, 16))));
+  }
+  if (/^u:[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/.test(part)) return `{"$uuid": "${text}"}`;
+  if (/^t:\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z$/.test(part)) return `{"$time": "${text.replace(".000000", "")}"}`;
+  const digits = text.slice(1);
+  const letter = parseInt(text[0], 36) - 9; // its position in the alphabet encodes the number of digits
+  if (/^i:[a-z](0|[1-9]\d*)$/.test(part) && digits.length === letter) return digits;
+  if (/^i:[A-Z][0-8]\d*$/.test(part) && digits.length === 27 - letter) {
+    return `-${digits.replace(/\d/g, (digit) => 9 - digit)}`;
+  }
+  return null;
+}
+
+// A tuple key in the form that --key-json accepts. Any other text is unchanged.
+function keyText(key) {
+  if (!key.endsWith("!")) return key;
+  const parts = key.slice(0, -1).split("!").map(partJson);
+  return parts.includes(null) ? key : `[${parts.join(", ")}]`;
+}
+
+function fieldsOf(value) {
+  if (value === null || typeof value !== "object" || Array.isArray(value) || isNumber(value)) return [];
+  const names = Object.keys(value);
+  return names.length === 1 && TAGGED_VALUE.test(names[0]) ? [] : names;
+}
+
+// Each field gets a column. A value that these columns do not cover is shown in the column Value.
+function showFields(rows) {
+  const fields = [...new Set(rows.flatMap(({ value }) => fieldsOf(value)))].slice(0, FIELDS_SHOWN);
+  const isCovered = (value) => fieldsOf(value).length && fieldsOf(value).every((name) => fields.includes(name));
+  const needsValue = !rows.every(({ value }) => isCovered(value));
+  const cells = rows.map(({ key, value, revision, time }) => {
+    const own = new Set(fieldsOf(value));
+    const rest = needsValue ? [isCovered(value) ? "" : JSON.stringify(value)] : [];
+    return [key, ...fields.map((name) => (own.has(name) ? value[name] : "")), ...rest, revision, utc(ms(time))];
+  });
+  const columns = ["Key", ...fields, ...(needsValue ? ["Value"] : []), "Revision", "Written"];
+  showRows(columns, cells, (n) => [cellText(rows[n].key), rows[n].value]);
+}
+
 function cellText(value) {
-  const text = typeof value === "string" ? value : JSON.stringify(value);
+  const text = typeof value === "string" ? keyText(value) : JSON.stringify(value);
   return visible(text.length > CELL_CHARS ? `${text.slice(0, CELL_CHARS)}…` : text);
 }
 
@@ -25,7 +71,7 @@ function showDetail(title, value) {
 function showRows(columns, rows, detailOf) {
   const kind = (value) => (value === null ? "mono quiet" : isNumber(value) ? "mono number" : "mono");
   at("columns").replaceChildren(...columns.map((name, n) => (
-    element("th", { className: isNumber(rows[0]?.[n]) ? "number" : "" }, visible(name)))));
+    element("th", { className: rows.some((cells) => isNumber(cells[n])) ? "number" : "" }, visible(name)))));
   at("rows").replaceChildren(...rows.map((cells, number) => element("tr",
     { onclick: () => getSelection().isCollapsed && showDetail(...detailOf(number)) },
     ...cells.map((value, n) => (
@@ -40,7 +86,9 @@ async function read(title, work, show) {
   put(at("rows-note"), "Loading…");
   at("filter").hidden = !scan;
   at("previous").disabled = at("next").disabled = true;
-  for (const each of at("tables").children) each.setAttribute("aria-current", each.value === scan?.table);
+  for (const each of at("tables").querySelectorAll("button")) {
+    each.setAttribute("aria-current", each.value === scan?.table);
+  }
   showRows([], []);
   const outcome = await work.then((result) => ({ result }), (error) => ({ error }));
   if (number !== latestRead) return;
@@ -55,8 +103,7 @@ function showPage() {
   const work = /^\.\.?$/.test(table) ? Promise.reject(new Error("A URL cannot name this table. Use an SQL query."))
     : request(`/kv/${encodeURIComponent(table)}?${query}`, null, exactNumbers);
   read(visible(table), work, ({ rows, cursor }) => {
-    const cells = rows.map(({ key, value, revision, time }) => [key, JSON.stringify(value), revision, utc(ms(time))]);
-    showRows(["Key", "Value", "Revision", "Written"], cells, (n) => [cellText(rows[n].key), rows[n].value]);
+    showFields(rows);
     put(at("rows-note"), rows.length ? `Page ${cursors.length}. Select a row to see its whole value.` : "No rows.");
     at("previous").disabled = cursors.length === 1;
     at("next").disabled = cursor === null;
@@ -70,16 +117,23 @@ function openTable(table, prefix = "", cursors = [""]) {
   showPage();
 }
 
+function listTables(own, internal) {
+  const link = (name) => Object.assign(button(visible(name), () => openTable(name)), { value: name });
+  at("own-tables").replaceChildren(...own.map(link));
+  at("internal-tables").replaceChildren(...internal.map(link));
+  at("internal").hidden = !internal.length;
+}
+
 async function showTables() {
   try {
     const { tables } = await request("/kv");
-    at("tables").replaceChildren(...tables.map((name) => (
-      Object.assign(button(visible(name), () => openTable(name)), { value: name }))));
-    put(at("tables-note"), tables.length ? "" : "No tables yet.");
+    const own = tables.filter((name) => !INTERNAL_TABLE.test(name));
+    listTables(own, tables.filter((name) => INTERNAL_TABLE.test(name)));
+    put(at("tables-note"), own.length ? "" : "No tables yet.");
     if (scan) showPage();
-    else if (tables.length && !latestRead) openTable(tables[0]);
+    else if (own.length && !latestRead) openTable(own[0]);
   } catch (error) {
-    at("tables").replaceChildren();
+    listTables([], []);
     put(at("tables-note"), error.message);
   }
 }

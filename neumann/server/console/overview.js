@@ -24,7 +24,7 @@ function showVerdict(kind, verdict, reason, remedy = "") {
   if (at("remedy-commands").dataset.remedy !== remedy) {
     at("remedy-commands").dataset.remedy = remedy;
     at("remedy-commands").replaceChildren(...commands.map((command) => element("div", { className: "command" },
-      element("pre", {}, command), element("button", { className: "copy" }, "Copy"))));
+      element("pre", {}, forThisStore(command)), element("button", { className: "copy" }, "Copy"))));
   }
   const color = encodeURIComponent(getComputedStyle(at("verdict")).color);
   const icon = `data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 8 8'><circle cx='4' cy='4' r='4' fill='${color}'/></svg>`;
@@ -90,7 +90,8 @@ function showRecovery() {
   update(at("trouble"), problems.filter(Boolean).map((problem) => element("li", {}, problem)));
   showCopy(protection?.copy);
   at("backup-now").disabled = !protection;
-  at("backup-now").title = protection ? "" : "Needs [backup] protect. Without it, run neumann-admin backup.";
+  at("backup-now").title = protection ? ""
+    : `Needs [backup] protect. Without it, run ${forThisStore("neumann-admin backup")}.`;
   at("history").hidden = at("span").hidden = !listing?.lines.length;
   draw();
 }

@@ -108,8 +108,10 @@ function choose(line, mark, group = []) {
   update(at("nearby"), choices.map((one) => button(one.words, () => choose(line, one, group))));
   const why = obstacle(chosen), which = listing.lines.length > 1 ? ["--timeline", line.timeline] : [];
   const words = ["restore", "--repo", listing.repo, ...which, ...(mark.until ?? ["--until", mark.time])];
+  // The store is stopped for a restore, and cannot report its key then.
+  if (status.data_dir && status.encryption_key_file) words.push("--encryption-key-file", status.encryption_key_file);
   put(at("obstacle"), why);
-  put(at("command"), why ? "" : `neumann-admin ${words.map(quoted).join(" ")}`);
+  put(at("command"), why ? "" : forThisStore(`neumann-admin ${words.map(quoted).join(" ")}`));
   at("how").hidden = Boolean(why);
   draw();
 }
