@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from neumann.client.jobs import Job
     from neumann.client.models import TypedRow
     from neumann.client.queue import Queue
+    from neumann.client.revert import RevertResult
     from neumann.client.row_change import RowChange
     from neumann.client.rows import Operation
     from neumann.client.tables import Table
@@ -67,8 +68,8 @@ __all__ = [
     "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held",
     "Job", "Listing", "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin",
     "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository",
-    "RestorableWindow", "RestorePoint", "RestoreResult", "Row", "RowChange", "RowChanges", "SharedStore",
-    "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable", "SyncTransaction",
+    "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange", "RowChanges",
+    "SharedStore", "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable", "SyncTransaction",
     "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue",
     "TransactionTable", "TypedRow", "Verdict", "Verification", "Window", "__version__", "connect", "key",
     "open", "split_key",
@@ -88,6 +89,7 @@ _EXPORTS = {
     "client.jobs": "Job",
     "client.queue": "Queue",
     "client.models": "TypedRow",
+    "client.revert": "RevertResult",
     "client.row_change": "RowChange",
     "client.rows": "Operation",
     "client.tables": "Table",

@@ -23,6 +23,8 @@ from neumann.query.statement import Params, QueryResult
 
 if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
+    from neumann.client.revert import RevertResult
+    from neumann.client.row_change import RowChange
     from neumann.env.owner import PathLike
     from neumann.progress import Progress
 
@@ -404,6 +406,43 @@ class Store:
             if await deletion.delete_page() and progress is not None:
                 progress(deletion.count)
         return deletion.count
+
+    async def revert(
+        self, changes: Iterable[RowChange], skip_conflicts: bool = False, *, progress: Progress | None = None
+    ) -> RevertResult:
+        """Undo changes: put back each `before` with its expiry time, and keep all later writes.
+
+        A row that is no longer `after` is a conflict, unless it already equals `before`. If `before` would
+        have expired by now, the row ends up absent.
+
+        The revert is atomic if it fits one batch. A larger one checks all rows first, and then writes in
+        batches. If it stops, the error's `detail` has `reverted`, and the same call finishes the work.
+
+        Args:
+            changes: Changes from `Repository.diff` or `Repository.history`, at most one for each row.
+                Another thread iterates over them.
+            skip_conflicts: Leave the conflicting rows as they are, and revert the others.
+            progress: Gets the rows written and the rows to write after each batch, in another thread.
+
+        Returns:
+            The number of reverted rows, and the changes that were skipped as conflicts.
+
+        Raises:
+            ConditionFailed: There is a conflict. Nothing was written, unless it arose between two batches.
+            BadInput: A change is invalid, or a row has two. Nothing was written.
+            WrongHistory: A change is from another cluster. Nothing was written.
+            Unavailable: The store is closed, or cannot write now.
+            OutcomeUnknown: The last batch may or may not have taken effect.
+
+        Example:
+            ```python
+            changes = await asyncio.to_thread(repo.diff, deployed, rolled_back, ["orders"])
+            result = await db.revert(changes)
+            ```
+        """
+        from neumann.client.revert import revert_in_thread  # A store that reverts nothing starts faster.
+
+        return await revert_in_thread(self.transport, changes, skip_conflicts, progress)
 
     async def transact(
         self,

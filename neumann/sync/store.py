@@ -33,6 +33,8 @@ from neumann.sync.watch import SyncWatch
 
 if TYPE_CHECKING:
     from neumann.backup.take import BackupResult
+    from neumann.client.revert import RevertResult
+    from neumann.client.row_change import RowChange
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.env.owner import PathLike
     from neumann.progress import Progress
@@ -439,6 +441,41 @@ class Store:
             if finish(deletion.delete_page()) and progress is not None:
                 progress(deletion.count)
         return deletion.count
+
+    def revert(
+        self, changes: Iterable[RowChange], skip_conflicts: bool = False, *, progress: Progress | None = None
+    ) -> RevertResult:
+        """Undo changes: put back each `before` with its expiry time, and keep all later writes.
+
+        A row that is no longer `after` is a conflict, unless it already equals `before`. If `before` would
+        have expired by now, the row ends up absent.
+
+        The revert is atomic if it fits one batch. A larger one checks all rows first, and then writes in
+        batches. If it stops, the error's `detail` has `reverted`, and the same call finishes the work.
+
+        Args:
+            changes: Changes from `Repository.diff` or `Repository.history`, at most one for each row.
+            skip_conflicts: Leave the conflicting rows as they are, and revert the others.
+            progress: Gets the rows written and the rows to write after each batch.
+
+        Returns:
+            The number of reverted rows, and the changes that were skipped as conflicts.
+
+        Raises:
+            ConditionFailed: There is a conflict. Nothing was written, unless it arose between two batches.
+            BadInput: A change is invalid, or a row has two. Nothing was written.
+            WrongHistory: A change is from another cluster. Nothing was written.
+            Unavailable: The store is closed, or cannot write now.
+            OutcomeUnknown: The last batch may or may not have taken effect.
+
+        Example:
+            ```python
+            result = db.revert(repo.diff(deployed, rolled_back, ["orders"]))
+            ```
+        """
+        from neumann.client.revert import Revert  # A store that reverts nothing starts faster.
+
+        return Revert(self.transport, lambda start: finish(start()), skip_conflicts).run(changes, progress)
 
     def transact(
         self,

@@ -1,0 +1,80 @@
+"""`revert` on every kind of store. The changes are built from reads, so no repository is needed."""
+
+import time
+
+import pytest
+
+from neumann import Extend, RowChange
+from neumann.errors import BadInput, ConditionFailed, WrongHistory
+
+HOUR_NS = 3600 * 10**9
+
+
+def change(db, table, key, value):
+    """Write the value, or delete the row for None, and return that change."""
+    before = db.get(table, key)
+    index = db.delete(table, key) if value is None else db.put(table, key, value)
+    return RowChange(table, key, before, db.get(table, key), None, None, db.status()["cluster_id"], 1, index)
+
+
+def contents(db, table):
+    return {row.key: row.value for row in db.scan(table)}
+
+
+@pytest.fixture
+def damage(db, name):
+    db.put(name, "deleted", b"\xff")
+    db.put(name, "updated", {1: 2.0})
+    return [change(db, name, "updated", 0), change(db, name, "deleted", None), change(db, name, "new", 0)]
+
+
+@pytest.mark.covers("Store.revert")
+def test_a_revert_is_one_batch_and_can_be_repeated(db, name, damage):
+    db.put(name, "good", 1)
+    assert db.revert(iter(damage)) == (3, [])
+    assert contents(db, name) == {"deleted": b"\xff", "good": 1, "updated": {1: 2.0}}
+    assert db.get(name, "deleted").revision == db.get(name, "updated").revision
+    assert db.revert(damage) == (0, [])
+    assert db.revert([]) == (0, [])
+
+
+def test_a_later_write_is_a_conflict_even_with_the_same_value(db, name, damage):
+    db.put(name, "updated", 0)
+    with pytest.raises(ConditionFailed) as raised:
+        db.revert(damage)
+    assert raised.value.detail["rows"] == [[name, "updated"]]
+    assert contents(db, name) == {"new": 0, "updated": 0}
+    assert db.revert(damage, skip_conflicts=True) == (2, damage[:1])
+    assert contents(db, name) == {"deleted": b"\xff", "updated": 0}
+
+
+def test_a_later_extend_is_a_conflict(db, name, damage):
+    db.batch([Extend(name, "updated", damage[0].after.revision, 3600)])
+    assert db.revert(damage, skip_conflicts=True) == (2, damage[:1])
+
+
+def test_bad_changes_are_refused_before_any_write(db, name, damage):
+    other = damage[0]._replace(key="other")
+    invalid = [other._replace(key=""), other._replace(before=1), other._replace(table="locks")]
+    for bad in (damage[0], "text", *invalid):
+        with pytest.raises(BadInput):
+            db.revert([*damage, bad])
+    with pytest.raises(WrongHistory):
+        db.revert([*damage, other._replace(cluster_id="0" * 32)])
+    assert contents(db, name) == {"new": 0, "updated": 0}
+
+
+def test_an_expired_row_is_not_brought_back(db, name, damage):
+    expired = [one._replace(before_expires_ns=time.time_ns() - HOUR_NS) for one in damage[:2]]
+    assert db.revert(expired) == (1, [])
+    assert contents(db, name) == {"new": 0}
+
+
+def test_a_row_gets_back_its_expiry_time(db, name, damage):
+    expires_ns = time.time_ns() + HOUR_NS
+    expiring = damage[0]._replace(before_expires_ns=expires_ns)
+    assert db.revert([expiring]) == (1, [])
+    [record] = [row for row in db.scan("neumann_expiry") if row.value["table"] == name]
+    assert record.time_ns + record.value["seconds"] * 1e9 == pytest.approx(expires_ns, abs=60e9)
+    assert db.revert([expiring]) == (0, [])
+    assert db.revert(damage[:1], skip_conflicts=True) == (0, damage[:1])
