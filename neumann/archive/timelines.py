@@ -43,6 +43,7 @@ from neumann.format.frame import Kind
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
+from neumann.remedy import diff_commands, repository_options
 
 NO_FORK = 1 << 64
 _FOREVER_NS = 1 << 64
@@ -315,10 +316,17 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     return since_ns if has_writes(catalog, lineage.timeline, after_index=after_index) else None
 
 
+def fork_indexes(histories: Iterable[History]) -> dict[str, int]:
+    """For each side of a conflict, the index after which another side lacks its entries."""
+    sides = list(histories)
+    return {str(side.timeline): min(map(side.shared_index, sides)) for side in sides}
+
+
 def _ambiguity(
     catalog: Catalog, target: Target, highest: History, others: list[Timeline], until_ns: int
 ) -> WrongHistory:
-    """The refusal for a conflict. `detail["retire"]` has, for each side, what to retire to keep that side."""
+    """The refusal for a conflict. `detail["retire"]` has, for each side, what to retire to keep that side.
+    `detail["forks"]` has their `fork_indexes`."""
     forks = {record.parent: record for record in highest.records}
     partings = [forks.get(one) or catalog.histories[one].records[-1] for one in others]
     since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
@@ -329,9 +337,13 @@ def _ambiguity(
     )
     error = _choice(catalog, cause, sides, since_ns, until_ns)
     retire = {str(side): [str(one) for one in competitors(catalog, side)] for side in sides}
+    indexes = fork_indexes(catalog.histories[side] for side in sides)
     error.detail["retire"] = retire
+    error.detail["forks"] = indexes
+    location, _, folder = catalog.directory.rpartition("/")
     error.remedy = "; ".join(
         [
+            diff_commands(indexes, repository_options(location) if folder == names.WAL else ()),
             "choose one: " + "; ".join(f"--timeline {side}" for side in sides),
             "with --to DIR --as-new-cluster, that gives a copy from which to take the rows of one side",
             *(

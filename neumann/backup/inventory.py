@@ -19,6 +19,7 @@ from neumann.backup.header_cache import open_log, with_histories
 from neumann.backup.losses import Losses, read_losses
 from neumann.backup.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.backup.repository import BACKUP, BEGUN, MARKED, PIN, Backup, Records, RepositoryFiles
+from neumann.backup.retire import diffs_of
 from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.history import HistoryRecord
@@ -82,7 +83,7 @@ def take(
             _backup_items(repository, backups, checks, losses, own, foreign),
             _segment_items(catalog, losses),
             next((str(error) for error in corrupt), retired),
-            _conflict(catalog, own),
+            _conflict(repository, catalog, own),
             _fences(catalog, list(by_timeline), own),
         ),
         foreign,
@@ -124,7 +125,7 @@ def _latest(catalog: Catalog) -> Timeline | None:
         return None
 
 
-def _conflict(catalog: Catalog, own: Timeline) -> str:
+def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> str:
     """Why an operator must choose a timeline before anything expires, or "". If no fork is marked, no restore
     has promised to keep every write, and the policy lets a rival age."""
     others = timelines.competitors(catalog, own)
@@ -132,7 +133,8 @@ def _conflict(catalog: Catalog, own: Timeline) -> str:
         return ""
     return (
         f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
-        f"other lacks. To keep only {own}: {admin_command('timeline-retire', *others)}"
+        f"other lacks; {diffs_of(repository, catalog, [own, *others])}; "
+        f"to keep only {own}: {admin_command('timeline-retire', *others)}"
     )
 
 

@@ -31,7 +31,7 @@ from typing import NamedTuple
 from neumann.config.keys import BackupConfig
 from neumann.format.ids import Timeline
 from neumann.format.times import NS_PER_S, time_text
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, diff_commands
 
 DAY_NS = 86_400 * NS_PER_S
 GAP_MAX_NS = 8 * DAY_NS
@@ -196,12 +196,25 @@ def _rival(contents: Contents, since_ns: int) -> str:
             continue
         if other.last_time_ns > made_ns:
             when = f"{time_text(made_ns, 0)}, when " if made_ns else ""  # the first timeline has no time
+            fork_index = _fork_index(contents, contents.own, other.timeline)
+            diffs = diff_commands({str(contents.own): fork_index, str(other.timeline): fork_index})
             return (
                 f"timeline {other.timeline} may be alive: it has not ended, and its log continues after "
-                f"{when}{contents.own} was created. If it is not needed: "
+                f"{when}{contents.own} was created; {diffs}; if {other.timeline} is not needed: "
                 + admin_command("timeline-retire", other.timeline)
             )
     return ""
+
+
+def _fork_index(contents: Contents, one: Timeline, other: Timeline) -> int:
+    """The last index that the lineages of two different timelines share."""
+    unshared: set[TimelineItem] = set()
+    for timeline in (one, other):
+        item = contents.timelines.get(timeline)
+        while item is not None:
+            unshared ^= {item}
+            item = contents.timelines.get(item.parent) if item.parent else None
+    return min(item.fork_index for item in unshared)
 
 
 def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:

@@ -139,6 +139,7 @@ class RepositoryFiles:
         self.files = backends
         self.location = normalize(location, "the repository")
         self.backend = backends.repository(self.location, encryption_key_file)
+        self.key_file = encryption_key_file
         self.token = token
         if self.backend.capabilities.directories:
             sources.directory(backends, self.location, "the repository")

@@ -20,7 +20,7 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.times import time_text
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, diff_commands, repository_options
 
 
 def retire(repository: RepositoryFiles, wanted: str, now_ns: int, running: str = "") -> Timeline:
@@ -61,8 +61,9 @@ def latest_conflict(
     known = {*filter(None, map(names.parse_history, listed)), *(one.timeline for one in highest)}
     if not known - retired - {timeline}:
         return None
-    others = timelines.competitors(open_timelines(repository), timeline)
-    return conflict_error(repository, timeline, others) if others else None
+    catalog = open_timelines(repository)
+    others = timelines.competitors(catalog, timeline)
+    return conflict_error(repository, catalog, timeline, others) if others else None
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:
@@ -82,14 +83,22 @@ def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHisto
     )
 
 
-def conflict_error(repository: RepositoryFiles, timeline: Timeline, others: list[Timeline]) -> WrongHistory:
+def diffs_of(repository: RepositoryFiles, catalog: Catalog, sides: list[Timeline]) -> str:
+    """The commands that list what each side of a conflict wrote."""
+    forks = timelines.fork_indexes(catalog.histories[side] for side in sides)
+    return diff_commands(forks, repository_options(repository.location, repository.key_file))
+
+
+def conflict_error(
+    repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, others: list[Timeline]
+) -> WrongHistory:
     """The error for a cluster whose timeline competes with these others."""
     command = admin_command("timeline-retire", "--repo", repository.location, *others)
     return WrongHistory(
         f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
         f"cluster has written timeline {' and '.join(map(str, others))} there",
         remedy="stop that cluster or give it its own repository; its rows stay readable with --timeline; "
-        f"then run: {command}",
+        f"{diffs_of(repository, catalog, [timeline, *others])}; then run: {command}",
     )
 
 

@@ -48,7 +48,7 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
     if others := timelines.competitors(catalog, timeline):
         own = catalog.histories[timeline]
         return Standing(
-            _problem(retire.conflict_error(repository, timeline, others)),
+            _problem(retire.conflict_error(repository, catalog, timeline, others)),
             has_writes=latest is not None and timelines.has_all_writes(catalog, latest, own),
             rivals=tuple(one for one in others if not _is_harmless(catalog, own, catalog.histories[one])),
         )

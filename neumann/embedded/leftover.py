@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Mapping
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.archive import claim
 from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, client_writes, search
 from neumann.archive.targets import Target, TargetKind
-from neumann.archive.timelines import competitors, has_client_writes, has_writes, lineage_of
+from neumann.archive.timelines import competitors, fork_indexes, has_client_writes, has_writes, lineage_of
 from neumann.backup.access import backends_of, open_repository
 from neumann.backup.header_cache import open_log, with_histories
 from neumann.config import Config
@@ -31,7 +32,7 @@ from neumann.format.names import Paths
 from neumann.node.restoring import check_repository
 from neumann.node.startup import Action, Decision, look
 from neumann.protection import seen_rivals
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, diff_commands, repository_options
 from neumann.restore import swap
 from neumann.restore.adopt import read_identity
 from neumann.store.manifests import load_newest
@@ -114,16 +115,16 @@ def is_placeholder(env: Env, config: Config) -> bool:
         return False
 
 
-def conflict_remedy(config: Config, retire: dict[str, list[str]]) -> str:
-    """The commands that end a conflict. `retire` has, for each side, the timelines to retire to keep it."""
-    where = ["--repo", config.backup.protect]
-    if config.backup.encryption_key_file:
-        where += ["--encryption-key-file", config.backup.encryption_key_file]
-    return "; ".join(
+def conflict_remedy(config: Config, conflict: Mapping[str, Any]) -> str:
+    """The commands that show and end a conflict. For each side, `conflict["forks"]` has the index where it
+    parted from the others, and `conflict["retire"]` the timelines to retire to keep it."""
+    where = repository_options(config.backup.protect, config.backup.encryption_key_file)
+    choices = [
         f"to keep {kept}: {admin_command('timeline-retire', *others, *where)}"
-        for kept, others in retire.items()
+        for kept, others in conflict["retire"].items()
         if others
-    )
+    ]
+    return "; ".join([diff_commands(conflict["forks"], where), *choices])
 
 
 def set_aside(env: Env, root: str) -> None:
@@ -202,9 +203,9 @@ def _compare_in_cluster(
     try:
         latest = lineage_of(archive, Target(TargetKind.LATEST, "latest")).history
     except WrongHistory as error:
-        if not isinstance(retire := error.detail.get("retire"), dict):
+        if "retire" not in error.detail:
             raise
-        _log_conflict(config, error.message, retire)
+        _log_conflict(config, error.message, error.detail)
         return Leftover.KEPT
     if history.timeline in archive.retired and latest.timeline not in archive.retired:
         return Leftover.OUTDATED
@@ -221,17 +222,18 @@ def _compare_in_cluster(
     theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - {*archive.retired}
     theirs.update(competitors(archive, history.timeline))
     ours = str(history.timeline)
-    _log_conflict(config, cause, {ours: list(map(str, sorted(theirs))), str(latest.timeline): [ours]})
+    retire = {ours: list(map(str, sorted(theirs))), str(latest.timeline): [ours]}
+    _log_conflict(config, cause, {"retire": retire, "forks": fork_indexes([history, latest])})
     return Leftover.KEPT
 
 
-def _log_conflict(config: Config, cause: str, retire: dict[str, list[str]]) -> None:
+def _log_conflict(config: Config, cause: str, conflict: Mapping[str, Any]) -> None:
     log.error(
         "%s conflicts with %s, and starts as it is: %s; %s",
         config.node.data_dir,
         config.backup.protect,
         cause,
-        conflict_remedy(config, retire),
+        conflict_remedy(config, conflict),
     )
 
 

@@ -172,8 +172,8 @@ def _restore(env: Env, config: Config, why: str = "empty") -> None:
     try:
         _restore_latest(env, config)
     except WrongHistory as error:
-        if isinstance(retire := error.detail.get("retire"), dict):
-            choices = leftover.conflict_remedy(config, retire)
+        if "retire" in error.detail:
+            choices = leftover.conflict_remedy(config, error.detail)
             error.remedy = f"two instances have written to this repository; {choices}"
         raise
     except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files

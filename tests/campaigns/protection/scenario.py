@@ -185,7 +185,7 @@ class Scenario:
             for key in [key for key in world.storage.objects if re.search(f"wal/.*{''.join(prefix)}", key)]:
                 del world.storage.objects[key]
         elif "timeline-retire" in remedy:
-            for timeline in remedy.split(f"--repo {world.location} ")[1].split():
+            for timeline in remedy.split(f"timeline-retire --repo {world.location} ")[1].split():
                 retire.retire(world.direct()[1], timeline, world.clock.wall_ns(), status["timeline"])
         else:
             assert self.spare != world.location, "the new repository was refused too"
