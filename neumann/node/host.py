@@ -158,6 +158,7 @@ class Host:
 
         def forget() -> None:
             self.replica = None
+            self.waiters.notify()
 
         async def flush() -> None:
             had_failed = replica.failure is not None

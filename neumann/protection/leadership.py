@@ -27,7 +27,7 @@ from neumann.protection import jobs, log_files
 from neumann.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.protection.hedging import Calls
 from neumann.protection.monitor import Monitor, View, wait_for
-from neumann.protection.stream import POLL_S, Stream
+from neumann.protection.stream import Stream
 from neumann.remedy import admin_command
 from neumann.replica.replica import Replica
 from neumann.wal import SegmentInfo
@@ -84,6 +84,10 @@ class Leadership:
         now, own = self._node.config.backup, self.settings
         is_same = (now.protect, now.encryption_key_file) == (own.protect, own.encryption_key_file)
         return replica is self.replica and is_same
+
+    def is_current(self, replica: Replica | None) -> bool:
+        """Whether it serves that replica, and its term has not ended."""
+        return self.serves(replica) and self.term == self.replica.raft.term
 
     def cancel(self) -> list[asyncio.Task[None]]:
         """Stop all work, and return the tasks that are ending. Each step may be interrupted at any point."""
@@ -149,19 +153,25 @@ class Leadership:
         """Before a shutdown: wait until the repository can restore what is committed, or a step fails. A
         single node also takes, verifies and expires an overdue backup, because it may never run for longer.
         The caller limits the time."""
-        through, self.stream.is_hurried = self.replica.raft.commit_index, True
-        is_alone, verified = len(self.replica.raft.voters) == 1, self._verified
+        through = self.replica.raft.commit_index
+        self.stream.is_hurried = True
+        is_alone = len(self.replica.raft.voters) == 1
+        verified = self._verified
         if is_alone:
             await self._monitor.refresh(_FRESH_S)  # files may have been lost since the last probe
-        while self.replica.leads and not any(map(self._failures.is_failing, self._failures.steps)):
+
+        def is_over() -> bool:
+            if not self.replica.leads or any(map(self._failures.is_failing, self._failures.steps)):
+                return True
             view = self._monitor.view
-            if view is not None and self.stream.index >= through and not self.stream.garbage:
-                is_due = self._verified is verified and self._is_overdue(view)  # one backup is enough
-                is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
-                is_busy = is_sealing or (is_alone and (is_due or self._steps))
-                if view.fault or not (is_busy or self._corruption(view)):
-                    return
-            await asyncio.sleep(POLL_S / 5)
+            if view is None or self.stream.index < through or self.stream.garbage:
+                return False
+            is_due = self._verified is verified and self._is_overdue(view)  # one backup is enough
+            is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
+            is_busy = is_sealing or (is_alone and (is_due or self._steps))
+            return view.fault is not None or not (is_busy or self._corruption(view))
+
+        await self.replica.wait_until(is_over)
 
     def needs_overtime(self) -> bool:
         """Whether only the first backup of an automatically restored store, its check or expiry is left. Each
@@ -482,8 +492,9 @@ class Leadership:
                 if 0 < index <= self._monitor.rivals.index:
                     await self._monitor.rivals.look()
                 await self._monitor.refresh(_FRESH_S)
-                while {problem.step for problem in self.status().problems} == {"starting"}:
-                    await asyncio.sleep(POLL_S / 5)
+                await self.replica.wait_until(
+                    lambda: {problem.step for problem in self.status().problems} != {"starting"}
+                )
         except TimeoutError:
             return
 

@@ -18,12 +18,13 @@ from neumann.protection.hedging import Calls
 from neumann.protection.log_files import first_index_of, key_of
 from neumann.protection.probe import Findings, probe
 from neumann.protection.rivals import Rivals
-from neumann.protection.stream import POLL_S, Stream
+from neumann.protection.stream import Stream
 from neumann.replica.replica import Replica
 
 _LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
 _RETRY_S = 1.0
 _PATIENCE_S = 10.0
+_CLEAN_INTERVAL_S = 0.1
 _CLEAN_MAX = 1000
 
 
@@ -104,20 +105,25 @@ class Monitor:
         """Wait for a result that is at most this old now, or for a failure."""
         since_s = self.now_s - age_s
         failure = self._failures.steps.get("probe")
-        while self.view is None or self.view.started_s < since_s:
-            if self._failures.steps.get("probe") not in (None, failure) or self._failures.is_failing(
-                "upload"
-            ):
-                return
-            if self._running_since_s is None:
-                self._wanted.set()
-            await asyncio.sleep(POLL_S / 5)
+
+        def is_over() -> bool:
+            is_fresh = self.view is not None and self.view.started_s >= since_s
+            has_failed = self._failures.steps.get("probe") not in (None, failure)
+            return is_fresh or has_failed or self._failures.is_failing("upload")
+
+        while not is_over():
+            # A probe that is already running may be too old. It clears the request when it ends.
+            self._wanted.set()
+            await self._replica.waiters.until(lambda: is_over() or self._is_idle())
+
+    def _is_idle(self) -> bool:
+        return self._running_since_s is None and not self._wanted.is_set()
 
     async def run(self) -> None:
         """Probe until cancelled. The stream goes first, because the RPO depends on it."""
+        stream = self._stream
         while True:
-            while not self._stream.is_attached or self._stream.lag_s is None:
-                await asyncio.sleep(POLL_S)
+            await self._replica.waiters.until(lambda: stream.is_attached and stream.lag_s is not None)
             self._running_since_s = self.now_s
             try:
                 await self.probe()
@@ -125,12 +131,13 @@ class Monitor:
                 pause_s = self._interval_s if self._findings and self._findings.is_complete else 0.0
             except NeumannError as error:
                 self._failures.add("probe", error)
-                self._stream.note_failure(error)
+                stream.note_failure(error)
                 pause_s = _RETRY_S
             finally:
                 self._running_since_s = None
             self._wanted.clear()
             self.changed.set()
+            self._replica.waiters.notify()
             await wait_for(self._wanted, pause_s)
 
     async def probe(self) -> None:
@@ -194,7 +201,7 @@ class Monitor:
         """Delete the parts that segments have replaced. Runs until cancelled."""
         garbage = self._stream.garbage
         while True:
-            await asyncio.sleep(2 * POLL_S)
+            await asyncio.sleep(_CLEAN_INTERVAL_S)
             if not garbage or not self._stream.is_attached:
                 continue
             going = sorted(garbage)[:_CLEAN_MAX]

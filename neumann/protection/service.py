@@ -19,7 +19,7 @@ from neumann.replica.context import Context
 from neumann.replica.replica import Replica
 
 _log = logging.getLogger("neumann.protection")
-_POLL_S, _UNUSED_POLL_S = 0.05, 2.0
+_RELOAD_CHECK_S = 2.0
 _WARM_UP_PATIENCE_S = 3600.0
 _RETRY_S = 0.25
 
@@ -60,12 +60,24 @@ class Protection:
         while True:
             if (leadership := self._current()) is not None:
                 leadership.stream.is_hurried = leadership.stream.index < self._hurried_through
-            await asyncio.sleep(_POLL_S if self._node.config.backup.protect else _UNUSED_POLL_S)
+            if self._node.config.backup.protect:
+                await self._node.host.waiters.until(self._needs_update)
+            else:
+                await asyncio.sleep(_RELOAD_CHECK_S)  # a waiter would cost the writes of every such store
+
+    def _needs_update(self) -> bool:
+        """Whether the leader's work has to start, end or change its pace."""
+        replica = self._replica_to_protect()
+        if self._leadership is None or not self._is_leading:
+            return replica is not None and replica.leads
+        stream = self._leadership.stream
+        must_hurry = stream.index < self._hurried_through
+        return not self._leadership.is_current(replica) or stream.is_hurried != must_hurry
 
     async def _warm_up(self) -> None:
         """Load an object store's client on followers too. After an election, that would add to the RPO."""
         while not (location := self._node.config.backup.protect):
-            await asyncio.sleep(_UNUSED_POLL_S)
+            await asyncio.sleep(_RELOAD_CHECK_S)
 
         def connect() -> None:
             backend = backends_of(self._node.env).backend(location)
@@ -77,15 +89,18 @@ class Protection:
         except NeumannError as error:
             _log.warning("this node cannot reach the repository of [backup] protect: %s", error)
 
+    def _replica_to_protect(self) -> Replica | None:
+        replica = self._node.replica
+        if replica is None or replica.has_ended or replica.raft.role != "leader" or self._is_closed:
+            return None
+        return replica if self._node.config.backup.protect and replica.archiving.is_active else None
+
     def _current(self) -> Leadership | None:
         """Start or end the leader's work as the node's role and configuration require."""
-        replica, config, old = self._node.replica, self._node.config.backup, self._leadership
-        if replica is None or replica.has_ended or replica.raft.role != "leader" or self._is_closed:
-            replica = None
-        if replica is not None and not (config.protect and replica.archiving.is_active):
-            replica = None
+        replica = self._replica_to_protect()
+        old = self._leadership
         if old is not None and self._is_leading:
-            if old.serves(replica) and old.term == old.replica.raft.term:
+            if old.is_current(replica):
                 return old
             self._is_leading = False
             self._tasks = [task for task in (*self._tasks, *old.cancel()) if not task.done()]
@@ -167,6 +182,7 @@ class Protection:
 
     def hurry(self, through: int) -> None:
         self._hurried_through = max(self._hurried_through, through)
+        self._node.host.waiters.notify()
 
     def request_backup(self) -> bool:
         if (leadership := self._current()) is not None:

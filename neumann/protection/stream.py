@@ -28,7 +28,8 @@ from neumann.protection.log_files import first_index_of, key_of
 from neumann.replica.archiving import read_part
 from neumann.replica.replica import Replica
 
-POLL_S = 0.05
+_STEP_S = 0.05
+"""The period of the stream. It collects frames into one upload, and an idle step keeps `lag_s` exact."""
 _RETRY_S = 0.5
 _CONFLICT_RETRY_S = 15.0
 _PATIENCE_S = 3.0
@@ -119,12 +120,12 @@ class Stream:
 
     async def _pause(self, written_ns: int | None) -> None:
         """Wait for more frames. The interval between uploads limits the number of requests."""
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(_STEP_S)
         while written_ns is not None and not self.is_hurried:
             interval_s = self._replica.config.backup.upload_interval or self._interval_s
             if self._clock.monotonic_ns() - written_ns >= interval_s * 1e9:
                 return
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(_STEP_S)
 
     async def finish(self, through: int) -> None:
         """Upload through this index, after `run` has ended. A new leader may be writing the same frames."""
@@ -147,7 +148,8 @@ class Stream:
         replica = self._replica
         if self.index >= self._goal[0] or not self._goal[1]:
             self._goal = commit_index, self._clock.elapsed_ns()
-        if not self.is_attached:
+        was_attached = self.is_attached
+        if not was_attached:
             await self._attach(commit_index if is_final else None)
         self._skip_archived()
         reached = min(commit_index, replica.wal.synced.point.index)  # R6, R16
@@ -156,6 +158,8 @@ class Stream:
             await self._write(reached)
         if self.index >= self._goal[0]:
             self._covered_ns = self._goal[1]
+        if self._wrote_last or not was_attached:
+            replica.waiters.notify()
         return self._wrote_last and self.index < reached
 
     async def _attach(self, enough: int | None) -> None:
@@ -260,10 +264,15 @@ class Stream:
         shown that it is the only writer."""
         replica, first_index = self._replica, first_index_of(name)
         own = replica.wal.sealed_end(first_index)
-        while not (self.is_attached and (self._has_written or own is None or self.index >= own.index)):
+
+        def is_only_writer() -> bool:
+            if self.is_attached and (self._has_written or own is None or self.index >= own.index):
+                return True
             if (error := self._failures.error("upload")) is not None:
                 raise Unavailable(error.message, remedy=error.remedy)
-            await asyncio.sleep(POLL_S)
+            return False
+
+        await replica.waiters.until(is_only_writer)
 
         def upload() -> log_files.Uploaded:
             data = read_file(replica.env.disk, path)

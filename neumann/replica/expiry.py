@@ -23,7 +23,6 @@ records in memory were replaced by later ones.
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 import logging
 from collections.abc import Sequence
@@ -45,7 +44,6 @@ from neumann.store.view import View
 log = logging.getLogger(__name__)
 
 _SECOND_NS = 1_000_000_000
-_POLL_S = 0.001
 _PAGE_ROWS = 1000
 _AT_ONCE = 1000
 _AGAIN_NS = _SECOND_NS
@@ -128,15 +126,18 @@ class Expiry:
         """On a node without ports, wait until the rows that are overdue now are deleted.
 
         Returns early if that is impossible, as while writes are paused: the store must open for reads."""
-        context, now_ns = self._context, self._clock.elapsed_ns()
-        while self._is_portless and context.raft.role == "leader" and context.write_gate() is None:
-            if not (self._is_reading or self._sent):
-                if self._has_failed or (
-                    self._read_at_ns and not (self._due and self._due[0].at_ns <= now_ns)
-                ):
-                    return
-                self.check()
-            await asyncio.sleep(_POLL_S)
+        context = self._context
+        now_ns = self._clock.elapsed_ns()
+
+        def can_delete() -> bool:
+            return not context.has_ended and context.raft.role == "leader" and context.write_gate() is None
+
+        while self._is_portless:
+            await context.wait_until(lambda: not (self._is_reading or self._sent) or not can_delete())
+            has_overdue = bool(self._due) and self._due[0].at_ns <= now_ns
+            if not can_delete() or self._has_failed or (self._read_at_ns and not has_overdue):
+                return
+            self.check()
 
     # --- reading, in an I/O thread ---------------------------------------------------------------
 
@@ -159,7 +160,7 @@ class Expiry:
                 _, _, last = rows[-1][0].partition(command.SEPARATOR)
                 self._read_table(view, index, due_rows, last + "\0")
                 return
-            self._is_reading = False
+            self._end_reading()
             self._due = due_rows + [due for due in self._due if due.revision > index]
             heapq.heapify(self._due)
             self._due_max = 2 * len(self._due) + _REPLACED_MAX
@@ -191,7 +192,11 @@ class Expiry:
     def _failed_to_read(self, error: BaseException) -> None:
         log.warning("expiring rows can't be read, and stay for now: %s", error)
         self._has_failed = True
+        self._end_reading()
+
+    def _end_reading(self) -> None:
         self._is_reading = False
+        self._context.waiters.notify()
 
     def _look_at(self, ripe: list[_Due]) -> None:
         """Delete the rows whose record is still the same, or continues it."""
@@ -209,7 +214,7 @@ class Expiry:
                 for each in ripe:
                     self._try_again(each)
                 return
-            self._is_reading = False
+            self._end_reading()
             for each, version in zip(ripe, versions, strict=True):
                 record = command.read_expiry_record(version[0]) if version is not None else None
                 if version and record and each.revision in (version[1], record.origin and record.origin[0]):
