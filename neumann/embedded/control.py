@@ -21,9 +21,9 @@ from neumann.embedded.control_messages import (
     STARTING,
     Attach,
     Attached,
+    Environment,
     Outdated,
     Rank,
-    credential_count,
     parse,
 )
 from neumann.format import rpc
@@ -120,7 +120,8 @@ class Applications(logging.Handler):
             self._linger.cancel()
         elif self._linger.cancelled():  # only scripts kept it running
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
-        has_fewer = credential_count(request.environment) < credential_count(self._environment)
+        offered = Environment.decode(request.environment)
+        has_fewer = offered.credential_count < Environment.decode(self._environment).credential_count
         connection.send([ATTACHED, *Attached(self._is_own(connection), has_fewer, has_same_identity)])
         if self._warning is not None:
             connection.send(self._warning)

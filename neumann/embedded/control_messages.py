@@ -88,6 +88,18 @@ def parse(kind: type[_Message], fields: Sequence[Any]) -> _Message:
     return kind(*fields[: len(kind._fields)])
 
 
-def credential_count(environment: str | None) -> int:
-    """Return the number of credentials with which an environment begins, or -1 if there is no environment."""
-    return int(environment[:_COUNT_DIGITS]) if environment else -1
+class Environment(NamedTuple):
+    """What a node process inherits from the application that starts it. Messages carry it as one string."""
+
+    credential_count: int
+    digest: str
+
+    def encode(self) -> str:
+        return f"{self.credential_count:0{_COUNT_DIGITS}}{self.digest}"
+
+    @classmethod
+    def decode(cls, text: str | None) -> Environment:
+        """An application that sends no environment counts as having fewer credentials than any other."""
+        if not text:
+            return cls(-1, "")
+        return cls(int(text[:_COUNT_DIGITS]), text[_COUNT_DIGITS:])

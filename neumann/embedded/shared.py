@@ -21,6 +21,7 @@ from neumann.client.rpc.link import Link
 from neumann.client.rpc.transport import RpcTransport
 from neumann.client.transport import Scanned
 from neumann.embedded.attachment import CLOSE_S, READY, SCRIPT_RANK, STARTING, Attachment, Claim
+from neumann.embedded.control_messages import Environment
 from neumann.embedded.options import NODE_ID, Options, not_open
 from neumann.env import local
 from neumann.env.clock import RealClock
@@ -275,7 +276,7 @@ def _environment(options: Options) -> str:
     """The number of credentials that a node process would get from this process, and a digest of them and
     of the interpreter."""
     code = [os.path.realpath(path) for path in (sys.prefix, sys.executable or "/", __file__)]
-    variables = sorted(item for item in os.environ.items() if item[0].startswith(_VARIABLES))
+    variables = sorted((name, value) for name, value in os.environ.items() if name.startswith(_VARIABLES))
     digest = hashlib.sha256(ascii((code, variables if options.settings else ())).encode())
     count = 0
     if options.config.backup.protect:
@@ -285,4 +286,4 @@ def _environment(options: Options) -> str:
             with contextlib.suppress(OSError, Corrupt):  # the node reports a file that it needs
                 digest.update(read_file(RealDisk(), path))
                 count += 1
-    return f"{count:03}{digest.hexdigest()}"
+    return Environment(count, digest.hexdigest()).encode()

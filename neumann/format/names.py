@@ -20,6 +20,7 @@ a crash.
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from neumann.format.ids import Timeline
 
@@ -77,16 +78,23 @@ def segment_name(timeline: Timeline, first_index: int) -> str:
     return f"{_timeline(timeline)}-{first_index:020d}.wal"
 
 
-def parse_segment(name: str) -> tuple[Timeline, int] | None:
+class LogName(NamedTuple):
+    """What the name of a segment or part says."""
+
+    timeline: Timeline
+    first_index: int
+
+
+def parse_segment(name: str) -> LogName | None:
     """(timeline, first index), or None for another name."""
     match = _SEGMENT.fullmatch(name)
-    return (Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
+    return LogName(Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
 
 
-def parse_part(name: str) -> tuple[Timeline, int] | None:
+def parse_part(name: str) -> LogName | None:
     """(timeline, first index) of a partly received segment in an archive, or None for another name."""
     match = _PART.fullmatch(name)
-    return (Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
+    return LogName(Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
 
 
 def tail_name(timeline: Timeline, first_index: int, last_index: int) -> str:

@@ -104,7 +104,8 @@ def begin(states: Mapping[str, NodeState], repo: str) -> str:
     else:
         words = ["init-cluster", "--bootstrap", *(["--new-timeline"] if own.member else [])]
     if (repo or own.member) and own.end != UNKNOWN:
-        words += ["--if-log-end", str(own.end[1] if own.member else 0)]
+        _, last_index = own.end
+        words += ["--if-log-end", str(last_index if own.member else 0)]
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(first, *words, remark=remark)
     if own.votes and (others := [n for n, state in states.items() if state.votes and n != first]):

@@ -61,6 +61,11 @@ class GivenUp(NamedTuple):
     history: History
     end: tuple[int, int]
 
+    @property
+    def last_index(self) -> int:
+        _, index = self.end
+        return index
+
 
 class DiskState(NamedTuple):
     """What is on this node's disk.
@@ -71,8 +76,7 @@ class DiskState(NamedTuple):
     - `unreadable`: why the vote record, the sync mark or the identity can't be read.
     - `diverged`: how an earlier run found that this replica differs from the others.
     - `corruption`: why the replica can't be opened. `unopened`: the same, but a peer may repair it, so it is
-    tried
-      again.
+      tried again.
     - `intact`: False if a check has found that no cluster can begin with this state.
     - `moved`: from where to where, if the cluster knows this member at another address than its own.
     - `end`: (term, index) of the last entry. It is (0, 0) of a member that can run: its replica knows it.
@@ -102,6 +106,11 @@ class DiskState(NamedTuple):
     other_voters: tuple[str, ...] = ()
     log_alone: bool = False
     is_empty: bool = False
+
+    @property
+    def last_index(self) -> int:
+        _, index = self.end
+        return index
 
     @property
     def votes(self) -> bool:
@@ -277,7 +286,7 @@ def _as_member(
                 Action.WAIT,
                 f"{report.node_id} serves {_name(report.history)}, and this node is of "
                 f"{_name(own)}{_fork(own, report.history, kin)}",
-                rejoin(node_id, only_here(own, on_disk.end[1], report.history)),
+                rejoin(node_id, only_here(own, on_disk.last_index, report.history)),
             )
     return Decision(Action.RUN, "this node has a vote")
 
@@ -306,8 +315,8 @@ def remedy_for_corruption(
 
 def _only_here(on_disk: DiskState, other: History) -> str:
     if on_disk.given_up is not None:
-        return only_here(on_disk.given_up.history, on_disk.given_up.end[1], other)
-    return only_here(on_disk.history, on_disk.end[1], other) if on_disk.history else ""
+        return only_here(on_disk.given_up.history, on_disk.given_up.last_index, other)
+    return only_here(on_disk.history, on_disk.last_index, other) if on_disk.history else ""
 
 
 def was_removed(on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]) -> Decision | None:
@@ -398,7 +407,10 @@ def _form(
     if not any(contents.values()):
         return _without_data(on_disk, node_id, reports, restores)
     listed = "; ".join(f"{n}: {_data_text(d)}" for n, d in sorted(contents.items()))
-    if not all(contents.values()) or len({d[:3] for d in contents.values() if d}) > 1:
+    if (
+        not all(contents.values())
+        or len({(d.timeline, d.index, d.digest) for d in contents.values() if d}) > 1
+    ):
         reason = f"the nodes hold different data: {listed}"
         return Decision(Action.WAIT, reason, remedy)
     return _smallest(node_id, everybody, Action.ADOPT, f"every configured node holds the same data: {listed}")
@@ -530,7 +542,9 @@ def _newest_configuration(
 def _segments_behind(disk: Disk, paths: Paths, manifest: Manifest) -> list[str]:
     """The segments that may have entries after the manifest's index, in order."""
     parsed = ((name, names.parse_segment(name)) for name in disk.list(paths.wal))
-    own = [(name, parts[1]) for name, parts in parsed if parts and parts[0] == manifest.history.timeline]
+    own = [
+        (name, one.first_index) for name, one in parsed if one and one.timeline == manifest.history.timeline
+    ]
     ended = sum(first_index <= manifest.point.index + 1 for _, first_index in own[1:])
     return [f"{paths.wal}/{name}" for name, _ in own[ended:]]
 
@@ -551,7 +565,7 @@ def _newest_manifest(disk: Disk, paths: Paths) -> Manifest | None:
     with contextlib.suppress(NeumannError):
         manifest = load_newest(disk, paths.store)
     newest = max((names.parse_manifest(name) or (0, 0) for name in disk.list(paths.store)), default=(0, 0))
-    if manifest is not None and manifest.point[:2] >= newest:
+    if manifest is not None and (manifest.point.index, manifest.point.term) >= newest:
         return manifest
     timeline = None
     with contextlib.suppress(NeumannError, FileNotFoundError):  # `_unreadable` reports that

@@ -390,6 +390,7 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
     node = (own.node_id, own.cluster_id.hex(), str(own.timeline), own.storage_id.hex())
     lag = {n: raft.last.index - p.match_index for n, p in raft.progress.items() if n != own.node_id}
     segments = replica.wal.segments()
+    _, floor_index = raft.floor
     return {
         "node_info": {node: 1},
         "feature_level": state.feature_level,
@@ -407,7 +408,7 @@ def replica_gauges(replica: Replica) -> dict[str, Any]:
             n: (s.status.clock_ns + now - s.heard_ns - wall) / 1e9 for n, s in peers.items()
         },
         "log_time_ahead_seconds": max(0, state.time_ns - wall) / 1e9,
-        "voting_floor": raft.floor[1],
+        "voting_floor": floor_index,
         "wal_bytes": replica.wal.disk_bytes,
         "wal_segments": len(segments),
         "wal_first_index": segments[0].first_index,

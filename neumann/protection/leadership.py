@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from neumann.backends.base import Backend
 from neumann.backends.location import normalize
@@ -48,6 +48,11 @@ _USES_PARENT = "a restore depends on the files of the earlier timeline"
 _WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
 
 
+class _Verified(NamedTuple):
+    backup: str
+    started_s: float
+
+
 class Leadership:
     """It runs from its construction until `cancel`."""
 
@@ -69,7 +74,7 @@ class Leadership:
         """What remains to do after a backup: (step, backup id)."""
         self._last_step = ""
         self._has_expired = False
-        self._verified: tuple[str, float] | None = None
+        self._verified: _Verified | None = None
         """The last backup that this leader took and verified, and when it started, on the elapsed clock."""
         self._backup_started_s = 0.0
         self._failed_backup: StepResult | None = None
@@ -190,10 +195,11 @@ class Leadership:
         elif corruption := self._known_corruption():
             _log.warning("stopping, and the latest state cannot be restored yet: %s", corruption)
         elif self._steps and len(self.replica.raft.voters) == 1:
+            _, backup = self._steps[0]
             _log.warning(
                 "stopping before backup %s was verified and old ones expired; if this repeats, "
                 "keep the store open for longer, or run %s and %s",
-                self._steps[0][1],
+                backup,
                 admin_command("backup-verify", "--repo", self.location),
                 admin_command("expire", "--repo", self.location, "--confirm"),
             )
@@ -365,8 +371,8 @@ class Leadership:
         if (verified := self._newest_verified(view)) is None:
             return []
         ages = [(self._clock.wall_ns() - verified.time_ns) / 1e9]
-        if self._verified is not None and self._verified[0] == verified.backup:
-            ages.append(self._monitor.now_s - self._verified[1])
+        if self._verified is not None and self._verified.backup == verified.backup:
+            ages.append(self._monitor.now_s - self._verified.started_s)
         return [age for age in ages if age >= 0]
 
     def _backup_age_s(self, view: View) -> float:
@@ -412,7 +418,7 @@ class Leadership:
         if problems:
             raise Corrupt(problems, remedy="check the storage of the repository")
         if is_own:
-            self._verified = backup, self._backup_started_s
+            self._verified = _Verified(backup, self._backup_started_s)
         _log.info("backup-verify: %s is intact", backup)
 
     async def _expire(self) -> None:
@@ -513,9 +519,9 @@ class Leadership:
         base = view.findings.base if view is not None else None
         window = None
         if base is not None and not is_broken and not self._monitor.is_stale and stream.is_confirmed:
-            last = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
+            last_index, last_ns = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
             window = RestorableWindow(
-                str(self._history.timeline), base.point.index, last[0], base.time_ns, last[1]
+                str(self._history.timeline), base.point.index, last_index, base.time_ns, last_ns
             )
         checks = list(view.findings.checks.values()) if view is not None else []
         lag_s = stream.lag_s if stream.lag_s is not None else self.replica.archiving.archiver.lag().seconds

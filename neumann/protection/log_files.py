@@ -54,7 +54,7 @@ def key_of(name: str) -> str:
     return f"{names.WAL}/{name}"
 
 
-def parse_name(name: str) -> tuple[Timeline, int] | None:
+def parse_name(name: str) -> names.LogName | None:
     """(timeline, first index) of a segment or part; None for another name."""
     return names.parse_segment(name) or names.parse_part(name)
 
@@ -63,7 +63,7 @@ def first_index_of(name: str) -> int:
     """The first index in the name of a segment or part."""
     parsed = parse_name(name)
     assert parsed is not None
-    return parsed[1]
+    return parsed.first_index
 
 
 def after_index(timeline: Timeline, index: int) -> str:
@@ -215,7 +215,9 @@ def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entr
             break
         after = max(page)
     return {
-        name: one for name, one in listed.items() if (parsed := parse_name(name)) and parsed[0] == timeline
+        name: one
+        for name, one in listed.items()
+        if (parsed := parse_name(name)) and parsed.timeline == timeline
     }
 
 
@@ -226,12 +228,13 @@ def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> Lo
     parts = {
         name: entry.size
         for name, entry in listed.items()
-        if (parsed := names.parse_part(name)) and parsed[1] > (last.last_index if last else 0)
+        if (parsed := names.parse_part(name)) and parsed.first_index > (last.last_index if last else 0)
     }
     for name in sorted(parts, reverse=True):
         if (read := read_part(backend, name)) is not None:
-            can_grow = read[1] and backend.capabilities.append and not names.is_tail_name(name)
-            return LogEnd(read[0], parts, name if can_grow else "")
+            last_frame, is_whole = read
+            can_grow = is_whole and backend.capabilities.append and not names.is_tail_name(name)
+            return LogEnd(last_frame, parts, name if can_grow else "")
         backend.remove(key_of(name))  # it holds nothing, and the next part needs its name
         del parts[name]
     return LogEnd(last, parts, "")

@@ -165,7 +165,7 @@ class Rivals:
                 if is_new and (seal := log_files.read_seal(backend, name, entry)) is not None:
                     seals.append(seal.end)
             elif (part := names.parse_part(name)) is not None:
-                log_ends.setdefault(part[0], {})[name] = entry
+                log_ends.setdefault(part.timeline, {})[name] = entry
             elif names.parse_history(name) is not None:
                 markers[name] = entry
             elif (retired := names.parse_retired(name)) is not None:

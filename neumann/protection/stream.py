@@ -73,7 +73,8 @@ class Stream:
         self._segments: list[tuple[int, FrameHeader]] = []
         self._seal_index = 0
         self._covered_ns: int | None = None
-        self._goal = (0, 0)
+        self._goal_index = 0
+        self._goal_ns = 0
 
     @property
     def lag_s(self) -> float | None:
@@ -146,8 +147,9 @@ class Stream:
     async def _step(self, commit_index: int, *, is_final: bool = False) -> bool:
         """Upload one run of frames. True if it was not all."""
         replica = self._replica
-        if self.index >= self._goal[0] or not self._goal[1]:
-            self._goal = commit_index, self._clock.elapsed_ns()
+        if self.index >= self._goal_index or not self._goal_ns:
+            self._goal_index = commit_index
+            self._goal_ns = self._clock.elapsed_ns()
         was_attached = self.is_attached
         if not was_attached:
             await self._attach(commit_index if is_final else None)
@@ -156,8 +158,8 @@ class Stream:
         self._wrote_last = replica.wal.base.index <= self.index < reached
         if self._wrote_last:
             await self._write(reached)
-        if self.index >= self._goal[0]:
-            self._covered_ns = self._goal[1]
+        if self.index >= self._goal_index:
+            self._covered_ns = self._goal_ns
         if self._wrote_last or not was_attached:
             replica.waiters.notify()
         return self._wrote_last and self.index < reached
