@@ -22,13 +22,6 @@ from tests.campaigns.sim import campaign, scenario
 from tests.campaigns.sim.faults import KINDS, draw
 from tests.campaigns.sim.scenario import Report
 
-LOST_PAGES_SEED = 21
-"""After a restart, a node trusted pages that a failed fsync had lost, and a committed entry was gone."""
-LATE_RELEASE_SEED = 930248
-"""A lock release outlived its worker and a restore, and was checked against the old timeline's log."""
-RESUMED_RESTORE_SEED = 940379
-"""A restore crashed in its swap, and its result was checked against what was archived afterwards."""
-
 
 def check(report: Report) -> None:
     print(report)
@@ -36,13 +29,10 @@ def check(report: Report) -> None:
     assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
 
 
-@pytest.mark.parametrize("seed", [LOST_PAGES_SEED, LATE_RELEASE_SEED, RESUMED_RESTORE_SEED])
-def test_a_seed_that_failed_once(seed: int) -> None:
-    check(scenario.run(seed))
-
-
-@pytest.mark.parametrize("seed", range(100, 106))
+@pytest.mark.parametrize("seed", range(100, 110))
 def test_a_seed(seed: int) -> None:
+    """These seeds are an arbitrary sample. Any change of timing changes what a seed does, so a seed that has
+    found a bug is no regression test for it."""
     check(scenario.run(seed))
 
 
@@ -69,12 +59,6 @@ def test_everything_happens_within_some_seeds(tmp_path: Path) -> None:
     report = json.loads(report_path.read_text())
     assert report["never_happened"] == []
     assert sorted(report["seeds_by_kind"]) == sorted(KINDS)
-
-
-def test_a_follower_that_does_not_know_yet_that_its_leader_is_a_member() -> None:
-    """Bug: it did not ask the leader for a snapshot, because its old configuration did not name that leader.
-    So it made no progress as long as that one led."""
-    scenario.run(1007052)
 
 
 def test_a_seed_mixes_kinds() -> None:
