@@ -7,7 +7,7 @@ from tests.campaigns.mutations.plant import Mutation, planted
 
 
 class Fault(NamedTuple):
-    """With these patches, this seed or a later one breaks one of these `rules` of checker.py."""
+    """With these patches, some seed breaks one of these `rules` of checker.py. Try `seed` first."""
 
     seed: int
     rules: tuple[str, ...]

@@ -18,10 +18,19 @@ def test_a_seed_repeats_exactly():
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_is_found(name):
-    """Any change to the product's requests changes what a seed does, so the search goes on from that seed."""
+    """Any change to the product's requests changes what a seed does, so this searches a range of seeds. A
+    fault may also break other rules, and then the search continues."""
     fault = FAULTS[name]
-    with fault.planted(), pytest.raises(Violation) as found:
-        for seed in range(fault.seed, 300):
-            simulate(seed)
-    assert found.value.rule in fault.rules, found.value
-    simulate(seed)
+    seeds = [*range(fault.seed, 300), *range(fault.seed)]
+    with fault.planted():
+        found = next((seed for seed in seeds if broken_rule(seed) in fault.rules), None)
+    assert found is not None
+    simulate(found)
+
+
+def broken_rule(seed):
+    try:
+        simulate(seed)
+    except Violation as violation:
+        return violation.rule
+    return None
