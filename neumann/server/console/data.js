@@ -1,7 +1,7 @@
 // The read-only view of tables, rows and SQL results. The node enforces the token's role.
 
 const PAGE_ROWS = 50, SQL_ROWS_SHOWN = 500, CELL_CHARS = 200, FIELDS_SHOWN = 20;
-const INTERNAL_TABLE = /^(locks$|neumann_)/;
+const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
 const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
 let scan = null; // { table, prefix, cursors }: the last cursor starts the page that is shown
