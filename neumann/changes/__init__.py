@@ -3,5 +3,6 @@
 bounds.py    finds the state that a bound means
 spans.py     replays the log between two states
 compare.py   turns that into changed rows
+lines.py     writes and reads them as JSON Lines
 spool.py     keeps intermediate results on disk
 """

@@ -56,6 +56,11 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "pause-writes": ("neumann.cli.rows.data", '$0 --max 10m --reason "full backup"'),
         "resume-writes": ("neumann.cli.rows.data", "$0"),
     },
+    "Undo": {
+        "history": ("neumann.cli.changes.diff", '$0 orders 1042 --from "1 day ago"'),
+        "diff": ("neumann.cli.changes.diff", '$0 --from "15 minutes ago" --table orders'),
+        "revert": ("neumann.cli.changes.revert", '$0 --from "15 minutes ago" --to "5 minutes ago"'),
+    },
     "Snapshots": {
         "snapshot": ("neumann.cli.backups.snapshots", "$0 --timeout 120"),
         "snapshot-list": ("neumann.cli.backups.snapshots", "$0 --dir /mnt/backup/snapshots"),
@@ -123,6 +128,8 @@ COMMON = {
     "backup": "Take a backup now.",
     "backup-list": "List the backups, and the times that can be restored.",
     "verify": "Check the backups and the log in a repository.",
+    "diff": "Show which rows changed between two points in time.",
+    "revert": "Undo those changes, and keep later writes.",
     "restore": "Restore a backup or a point in time.",
     "get": "Read a row.",
     "put": "Write a row.",

@@ -1,0 +1,1 @@
+"""The commands that show and undo changes: history, diff and revert."""

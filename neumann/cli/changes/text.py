@@ -1,0 +1,99 @@
+"""Changes as text for people."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from neumann.changes.compare import RowChanges
+from neumann.cli import output
+from neumann.cli.row_keys import key_text
+from neumann.client.row_change import RowChange
+from neumann.client.rows import Row
+from neumann.format import values
+from neumann.format.times import time_text
+
+_VALUE_CHARACTERS = 100
+_ABSENT = object()
+
+
+class Summary:
+    """Counts rows by table and kind, and lists the first `limit` of them."""
+
+    def __init__(self, kinds: Sequence[str], limit: int) -> None:
+        self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._kinds = kinds
+        self._limit = limit
+        self._rows: list[tuple[str, ...]] = []
+
+    def add(self, change: RowChange, kind: str, remark: str = "") -> None:
+        self.counts[change.table][kind] += 1
+        if len(self._rows) < self._limit:
+            mark = f"  [written {change.writes:,} times]" if change.writes > 1 else ""
+            self._rows.append((row_name(change), kind, (remark or describe(change)) + mark))
+
+    def text(self) -> str:
+        if not self.counts:
+            return "no row differs"
+        rows = output.table(("row", "change", "details"), self._rows)
+        if more := sum(counts.total() for counts in self.counts.values()) - len(self._rows):
+            rows += f"\n... and {more:,} more; --limit N lists more"
+        totals = [(table, *(counts[kind] for kind in self._kinds)) for table, counts in self.counts.items()]
+        return f"{rows}\n\n{output.table(('table', *self._kinds), totals)}"
+
+
+def bounds_text(changes: RowChanges) -> str:
+    """Return one line with the states that the bounds meant."""
+    since, until = (
+        f"{bound} ({time_text(bound.time_ns, 3) if bound.time_ns else 'the beginning'})"
+        for bound in (changes.since, changes.until)
+    )
+    return f"from {since} to {until}"
+
+
+def row_name(change: RowChange) -> str:
+    return f"{output.one_line(change.table)}/{key_text(change.key)}"
+
+
+def kind_of(change: RowChange) -> str:
+    if change.before is None:
+        return "inserted"
+    return "deleted" if change.after is None else "updated"
+
+
+def describe(change: RowChange) -> str:
+    """Return the changed fields, or the whole value of an inserted or deleted row."""
+    if change.before is None:
+        return _whole(change.after, change.after_expires_ns)
+    if change.after is None:
+        return _whole(change.before, change.before_expires_ns)
+    parts = list(_differences("", values.plain(change.before.value), values.plain(change.after.value)))
+    if change.before_expires_ns != change.after_expires_ns:
+        parts.append(f"expires {_expiry(change.before_expires_ns)} -> {_expiry(change.after_expires_ns)}")
+    return ", ".join(parts) or "the same value"
+
+
+def _whole(row: Row | None, expires_ns: int | None) -> str:
+    value = _value(values.plain(row.value) if row else _ABSENT)
+    return value if expires_ns is None else f"{value}, expires {_expiry(expires_ns)}"
+
+
+def _differences(path: str, old: Any, new: Any) -> Iterator[str]:
+    if all(isinstance(one, dict) and not values.looks_tagged(one) for one in (old, new)):
+        for name in old | new:
+            field = f"{path}.{name}" if path else name
+            yield from _differences(field, old.get(name, _ABSENT), new.get(name, _ABSENT))
+    elif repr(old) != repr(new):  # Python considers 1, 1.0 and True equal.
+        label = f"{path}: " if path else ""
+        yield f"{label}{_value(old)} -> {_value(new)}"
+
+
+def _value(value: object) -> str:
+    text = "(absent)" if value is _ABSENT else json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= _VALUE_CHARACTERS else f"{text[:_VALUE_CHARACTERS]}..."
+
+
+def _expiry(expires_ns: int | None) -> str:
+    return "never" if expires_ns is None else time_text(expires_ns, 3)
