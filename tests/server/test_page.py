@@ -7,16 +7,21 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import combinations
 from pathlib import Path
 from urllib.parse import quote
+from uuid import UUID
 
 import pytest
 
+import neumann.sync
 from neumann import __version__
+from neumann.cli.row_keys import key_text
 from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
+from tests.support.ports import free_ports
 
 TOKEN = "s3cret"
 
@@ -351,8 +356,8 @@ def test_stored_text_stays_text(browser, cluster):
     browser.open(f"{member.admin_url}/#data")
     browser.wait("document.querySelectorAll('#rows tr').length == 50")
     assert texts(browser, "#tables button")[0] == markup
-    key, shown, *_ = texts(browser, "#rows td")
-    assert key == f"{markup}/00" and json.loads(shown) == value and shown.isascii()
+    assert texts(browser, "#columns th") == ["Key", *value, "Revision", "Written"]
+    assert texts(browser, "#rows td")[:5] == [f"{markup}/00", markup, str(2**64 - 1), "\\u202egpj.exe", "1"]
     browser.click("#next")
     browser.wait("document.querySelectorAll('#rows tr').length == 10 && next.disabled")
     browser.type("#prefix", f"{markup}/07\ue007")
@@ -427,3 +432,27 @@ def test_back_up_now(browser, tmp_path):
         browser.type("#name", "now\ue007")
         browser.wait("document.querySelector('#picture .restore-point')")
         assert not boxes(browser, "#picture .gap")
+
+
+def test_an_embedded_store_shows_fields_tuple_keys_and_its_directory(browser, tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    data = tmp_path / "my data"
+    parts = ("ann", 43), ("b, c!", -(10**20)), (datetime(2026, 1, 31, tzinfo=UTC), UUID(int=7))
+    keys = sorted([*(neumann.key(*one) for one in parts), "i:b1!"])
+    with neumann.sync.open(data, admin_listen=address, protect=tmp_path / "repo") as db:
+        for key, value in zip(keys, ([1], {"total": 5}, {"total": 7, "city": "Ulm"}, {}), strict=True):
+            db.put("orders", key, value, expires_in=3600)
+        with db.lock("report"):
+            browser.open(f"http://{address}/#data")
+            browser.wait("rows.children.length == 4")
+        assert texts(browser, "#columns th") == ["Key", "total", "city", "Value", "Revision", "Written"]
+        assert texts(browser, "#rows button") == list(map(key_text, keys))
+        assert texts(browser, "#own-tables button") == ["orders"]
+        browser.click("#internal summary")
+        assert "locks" in texts(browser, "#internal-tables button")
+        browser.open(f"http://{address}/#overview")
+        browser.wait("document.querySelector('#backups button')")
+        browser.click("#backups button")
+        command = browser.wait("command.innerText")
+    assert command.endswith(f"--data-dir '{data}'")
+    must(["bash", "-c", f"{BIN}/{command}"], dict(os.environ))
