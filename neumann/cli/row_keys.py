@@ -20,6 +20,15 @@ key_json_option = click.option(
 )
 
 
+class KeyArgument(click.Argument):
+    """KEY, which is required unless --key-json takes its place. Click processes the given options first."""
+
+    def process_value(self, ctx: click.Context, value: Any) -> Any:
+        if self.value_is_missing(value) and isinstance(ctx.params.get("key_json"), str):
+            return None
+        return super().process_value(ctx, value)
+
+
 def key_of(key: str | None, key_json: str | None) -> str:
     """The stored key, from exactly one of KEY and --key-json."""
     if key_json is None:

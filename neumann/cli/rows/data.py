@@ -13,7 +13,7 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
-from neumann.cli.row_keys import key_json_option, key_of, key_text
+from neumann.cli.row_keys import KeyArgument, key_json_option, key_of, key_text
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
@@ -39,7 +39,7 @@ def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
 
 @subcommand("get")
 @click.argument("table")
-@click.argument("key", required=False)
+@click.argument("key", cls=KeyArgument)
 @key_json_option
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @archive_options
@@ -105,7 +105,7 @@ def _row_json(row: Row) -> dict[str, Any]:
 
 @subcommand("put")
 @click.argument("table")
-@click.argument("key", required=False)
+@click.argument("key", cls=KeyArgument)
 @key_json_option
 @click.argument("value", metavar="JSON", required=False)
 @click.option("--if-absent", is_flag=True, help="Write only if there is no such row.")
@@ -149,7 +149,7 @@ def put(
 
 @subcommand("delete")
 @click.argument("table")
-@click.argument("key", required=False)
+@click.argument("key", cls=KeyArgument)
 @key_json_option
 @click.option("--if-revision", type=click.IntRange(0), metavar="N", help="Only if the row has this revision.")
 def delete(call: Call, table: str, key: str | None, key_json: str | None, if_revision: int | None) -> None:
