@@ -18,6 +18,6 @@ def diff_commands(forks: Mapping[str, int], options: Sequence[str] = ()) -> str:
     """The commands that list what each conflicting timeline wrote after its index in `forks`."""
     return "; ".join(
         f"to see what {side} wrote: "
-        + admin_command("diff", *options, "--timeline", side, "--from-index", index)
+        + admin_command("diff", *options, "--timeline", side, "--from", f"{index}@{side}")
         for side, index in forks.items()
     )
