@@ -242,7 +242,15 @@ class Revert:
         self, steps: Iterable[Step], rows_max: int, progress: Progress, save: Save | None
     ) -> None:
         for batch in _groups(((step, step.size) for step in steps), rows_max):
-            self._write(batch, progress, save)
+            # `Extend` may have given a permanent row an expiry since the check, and no condition covers that.
+            has_permanent_rows = any(step.revision and not step.record_revision for step in batch)
+            self._write(self._checked_again(batch) if has_permanent_rows else batch, progress, save)
+
+    def _checked_again(self, steps: list[Step]) -> list[Step]:
+        changes = (self._spool.change(step.table, step.key) for step in steps)
+        remaining = [step for group in self._plan(changes) for step in group]
+        self._refuse_conflicts()
+        return remaining
 
     def _write(self, steps: list[Step], progress: Progress, save: Save | None) -> None:
         """Write these steps atomically if the cluster's limits allow it."""
@@ -251,9 +259,7 @@ class Revert:
             try:
                 index = self._call(self._transport.commit, _batch(steps, now_ns))
             except ConditionFailed:  # A row was written after the check.
-                changes = (self._spool.change(step.table, step.key) for step in steps)
-                steps = [step for group in self._plan(changes) for step in group]
-                self._refuse_conflicts()
+                steps = self._checked_again(steps)
                 continue
             except TooLarge as error:
                 if len(steps) == 1 or "limit" not in error.detail:  # Splitting cannot help an oversized row.

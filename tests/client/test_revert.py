@@ -1,0 +1,105 @@
+"""Reverts that need several batches, race with other writes, or are stopped."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann import Extend, Row, RowChange
+from neumann.errors import ConditionFailed, TooLarge, Unavailable
+
+BATCH_ROWS = 10
+
+
+@pytest.fixture
+def db(tmp_path):
+    with neumann.sync.open(tmp_path, batch_rows_max=BATCH_ROWS, timeout_s=60) as store:
+        yield store
+
+
+def deleted(status, count, value="old"):
+    rows = (Row("t", f"{number:02}", value, 1, 1) for number in range(count))
+    return [RowChange("t", row.key, row, None, None, None, status["cluster_id"]) for row in rows]
+
+
+def test_a_full_batch_is_atomic(db):
+    assert db.revert(deleted(db.status(), BATCH_ROWS)).reverted == BATCH_ROWS
+    assert len({row.revision for row in db.scan("t")}) == 1
+
+
+def test_large_values_are_split_but_an_oversized_one_is_refused(db):
+    changes = deleted(db.status(), 9, bytes(1_000_000))
+    with pytest.raises(TooLarge):
+        db.revert([changes[0], deleted(db.status(), 2, bytes(2_000_000))[1]])
+    assert db.revert(changes) == (9, [])
+
+
+def test_all_rows_are_checked_before_the_first_batch(db):
+    db.put("t", "39", "later")
+    with pytest.raises(ConditionFailed):
+        db.revert(deleted(db.status(), 40))
+    assert [row.key for row in db.scan("t")] == ["39"]
+
+
+def test_a_write_between_two_batches_stops_it_and_is_kept(db):
+    changes = deleted(db.status(), 40)
+    with pytest.raises(ConditionFailed) as raised:
+        db.revert(changes, progress=lambda *_: db.put("t", "39", "later"))
+    assert raised.value.detail["reverted"] == 30 == len(list(db.scan("t", stop="39")))
+    assert db.revert(changes, skip_conflicts=True) == (9, changes[-1:])
+    assert db.get("t", "39").value == "later"
+
+
+@pytest.mark.parametrize("expires_in", [3600, None])
+def test_an_extend_between_two_batches_is_kept(db, expires_in):
+    *changes, last = deleted(db.status(), 40)
+    revision = db.put("t", last.key, "bad", expires_in=expires_in)
+    last = last._replace(after=db.get("t", last.key), index=revision)
+
+    def extend(*_):
+        db.batch([Extend("t", last.key, revision, 7200)])
+
+    assert db.revert([*changes, last], skip_conflicts=True, progress=extend) == (39, [last])
+
+
+def test_a_closed_revert_reports_how_far_it_came_and_can_be_finished(db):
+    changes = deleted(db.status(), 40)
+    with pytest.raises(Unavailable) as raised:
+        db.revert(changes, progress=lambda *_: db.close())
+    assert raised.value.detail["reverted"] == BATCH_ROWS
+    with db:
+        assert db.revert(changes) == (30, [])
+
+
+def test_concurrent_reverts_write_each_row_once(db):
+    with ThreadPoolExecutor(16) as pool:
+        results = pool.map(db.revert, [deleted(db.status(), 40)] * 16)
+        assert sum(result.reverted for result in results) == 40
+
+
+def test_the_event_loop_runs_while_the_changes_block_and_can_cancel(tmp_path):
+    started = threading.Event()
+    released = threading.Event()
+    workers = []
+
+    def blocking(changes):
+        workers.append(threading.current_thread())
+        started.set()
+        assert released.wait(60)
+        yield from changes
+
+    async def main():
+        async with neumann.open(tmp_path) as db:
+            task = asyncio.create_task(db.revert(blocking(deleted(await db.status(), 3))))
+            await asyncio.to_thread(started.wait, 60)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            released.set()
+            await asyncio.to_thread(workers[0].join)
+            assert await db.tables() == []
+
+    asyncio.run(main())
