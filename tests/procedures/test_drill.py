@@ -22,6 +22,7 @@ PROCEDURES = [
     "protect",
     "majority",
     "rows",
+    "undo",
     "encrypted",
     "offsite",
 ]

@@ -26,6 +26,7 @@ from tests.procedures.drill import (
     protect,
     rows,
     snapshot,
+    undo,
 )
 from tests.procedures.drill.stage import DrillFailed, Row, Stage
 from tests.support.cluster import CommandFailed
@@ -41,6 +42,7 @@ PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "protect": protect.run,
     "majority": majority.run,
     "rows": rows.run,
+    "undo": undo.run,
     "encrypted": encrypted.run,
     "offsite": offsite.run,
 }

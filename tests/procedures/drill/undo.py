@@ -1,0 +1,82 @@
+"""A bad deployment is reverted under write load, and the leader is killed during the revert."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import neumann
+import neumann.sync
+from tests.procedures.drill import protect
+from tests.procedures.drill.stage import DrillFailed, Row, Stage
+
+_TABLE = "orders"
+_KEYS = [f"{number:05}" for number in range(12_000)]  # They need more than one batch.
+_BATCH_ROWS = 1000
+_TIMEOUT_S = 120
+Orders = dict[str, object]
+"""Values by key. None stands for an absent row."""
+
+
+def run(stage: Stage, row: Row) -> None:
+    protect.change_over(stage)
+    cluster = stage.cluster
+    # Of every three rows, the deployment inserts one, deletes one, and updates one.
+    good: Orders = {key: None if int(key) % 3 == 0 else {"total": int(key)} for key in _KEYS}
+    bad: Orders = {key: None if int(key) % 3 == 1 else {"total": 0} for key in _KEYS}
+    later: Orders = dict.fromkeys(_KEYS[:30], "written after the rollback")
+    racing: Orders = dict.fromkeys(_KEYS[-30:], "written during the revert")
+    unselected: Orders = {"new": "written after the rollback"}
+    with neumann.sync.connect(cluster.contact, timeout_s=_TIMEOUT_S, **cluster.access) as db:
+        with stage.users.trickle():
+            deployed = _write(db, good)
+            rolled_back = _write(db, bad)
+            _write(db, later | unselected)
+            with stage.restoring(row):
+                db.wait_protected(_TIMEOUT_S)
+                changes = neumann.Repository(stage.backup).diff(deployed, rolled_back, [_TABLE])
+                result = _revert_through_failover(stage, db, changes, racing)
+        found = {order.key: order.value for order in db.scan(_TABLE)}
+        db.delete_all(_TABLE)  # The record knows only the cities.
+    for member in cluster.members:
+        if not member.is_running():
+            member.start()
+    cluster.wait_serving()
+    cluster.wait_voters(3)
+
+    expected = good | later | racing | unselected
+    if wrong := [key for key in expected | found if expected.get(key) != found.get(key)]:
+        raise DrillFailed(f"{len(wrong)} orders are wrong after the revert, such as {wrong[:3]}")
+    conflicts = [change.key for change in result.conflicts]
+    if conflicts != [*later, *racing] or result.reverted + len(conflicts) != len(_KEYS):
+        raise DrillFailed(f"the revert reported {result.reverted} rows, and the conflicts {conflicts}")
+    state = stage.record.state()
+    stage.check(row, state, cluster.members, state.last)
+
+
+def _revert_through_failover(
+    stage: Stage, db: neumann.sync.Store, changes: neumann.RowChanges, racing: Orders
+) -> neumann.RevertResult:
+    """The kill races with the second batch, and is complete before the third."""
+    kill: Future[None] | None = None
+
+    def after_batch(done: int, total: int) -> None:
+        nonlocal kill
+        if kill is not None:
+            kill.result()
+        elif done == total:
+            raise DrillFailed("the revert ended before the leader could be killed")
+        else:
+            _write(db, racing)
+            kill = pool.submit(stage.cluster.leader().kill)
+
+    with ThreadPoolExecutor(1) as pool:
+        return db.revert(changes, skip_conflicts=True, progress=after_batch)
+
+
+def _write(db: neumann.sync.Store, orders: Orders) -> int:
+    """Write the orders, and return the last index."""
+    operations = [
+        neumann.Delete(_TABLE, key) if value is None else neumann.Put(_TABLE, key, value)
+        for key, value in orders.items()
+    ]
+    return max(db.batch(operations[at : at + _BATCH_ROWS]) for at in range(0, len(operations), _BATCH_ROWS))
