@@ -23,7 +23,7 @@ DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upg
 SECTIONS = {
     "Look first",
     "The archive fails",
-    "Recover deleted rows",
+    "Undo a mistake",
     "Restore to a point in time",
     "One disk is lost",
     "An old node comes back",
@@ -84,8 +84,7 @@ def test_the_page(site: Site) -> None:
     deleted = site.cluster["n1"].must_request("POST", "/kv", {"ops": deletes})
     site.replaced["1254378"] = str(deleted["revision"])
     site.put("k08", "written since")
-    site.cluster["n1"].must_admin("archive-flush")  # an operator is never as quick as the test
-    assert f"{deleted['revision']:,}  " in site.section("Recover deleted rows")
+    assert f"{deleted['revision']:,}  " in site.section("Undo a mistake")
     assert site.rows(site.cluster) == {**before, "k08": "written since"}
     site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before
