@@ -62,8 +62,7 @@ def open(
 
     Args:
         path: The data directory, which is created if needed.
-        node_id: The name of this node in its cluster. If it is omitted, a store without peers keeps the name
-            that it has.
+        node_id: The name of this node in its cluster. By default, a store without peers keeps its name.
         listen: The `host:port` that serves peers and clients.
         advertise: The address at which others reach this node, if it differs from `listen`.
         peers: The members of the cluster, as `{id: "host:port"}`.
