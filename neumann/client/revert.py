@@ -15,7 +15,8 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 import neumann.upgrade_guard_0_5  # noqa: F401
-from neumann.client import arguments
+from neumann.archive.targets import parse_time
+from neumann.client import arguments, reads
 from neumann.client.revert_check import Current, equals_before, is_untouched, read_current
 from neumann.client.revert_spool import RevertSpool, Step, open_spool
 from neumann.client.row_change import RowChange
@@ -99,6 +100,7 @@ class Revert:
         self.conflict_count = 0
         self._planned_bytes = 0
         self._needs_expiry = False
+        self._leader_ahead_ns = 0
         self._transport = transport
         self._context = transport.context
         self._lifetime = transport.lifetime()
@@ -117,7 +119,7 @@ class Revert:
         """Read and validate all changes, and keep them for the block."""
         if isinstance(changes, str | bytes | RowChange) or not isinstance(changes, Iterable):
             raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
-        cluster_id = self._call(self._cluster_id)
+        cluster_id = self._call(self._read_status)
         with open_spool() as self._spool:
             for change in changes:
                 self._validate(change, cluster_id)
@@ -175,11 +177,19 @@ class Revert:
 
     # --- checking --------------------------------------------------------------------------------
 
-    async def _cluster_id(self) -> str:
+    async def _read_status(self) -> str:
+        """Note the leader's clock, and return the id of the cluster."""
+        await self._transport.read(*reads.READY_ROW, False)  # Unlike the status, a read waits for a leader.
         status = await self._transport.request("status", ())
         if not status.get("cluster_id"):
             raise Unavailable("the node is not a member of a cluster yet", remedy="try again")
+        if leader_time := status.get("leader_time"):  # Releases up to 0.4.0 do not report it.
+            self._leader_ahead_ns = parse_time(leader_time) - self._context.wall_ns()
         return str(status["cluster_id"])
+
+    def _now_ns(self) -> int:
+        """Return the leader's time. By a fast clock of the client, live rows would seem to have expired."""
+        return self._context.wall_ns() + self._leader_ahead_ns
 
     def _validate(self, change: object, cluster_id: str) -> None:
         if not isinstance(change, RowChange):
@@ -191,7 +201,7 @@ class Revert:
                 remedy="take the diff from this store's own repository",
             )
         expires_ns = arguments.count("before_expires_ns", change.before_expires_ns)
-        if expires_ns is not None and expires_ns - self._context.wall_ns() > command.EXPIRES_S_MAX * NS_PER_S:
+        if expires_ns is not None and expires_ns - self._now_ns() > command.EXPIRES_S_MAX * NS_PER_S:
             raise BadInput(f"the expiry time of {change.table}/{change.key} is more than ten years away")
 
     def _plan(
@@ -215,7 +225,7 @@ class Revert:
             yield steps
 
     def _action(self, change: RowChange, current: Current | None) -> Action:
-        has_expired = _has_passed(change.before_expires_ns, self._context.wall_ns())
+        has_expired = _has_passed(change.before_expires_ns, self._now_ns())
         if current is None and (change.before is None or has_expired):
             return Action.NONE
         if not is_untouched(current, change):
@@ -255,7 +265,7 @@ class Revert:
     def _write(self, steps: list[Step], progress: Progress, save: Save | None) -> None:
         """Write these steps atomically if the cluster's limits allow it."""
         while steps:
-            now_ns = self._context.wall_ns()
+            now_ns = self._now_ns()
             try:
                 index = self._call(self._transport.commit, _batch(steps, now_ns))
             except ConditionFailed:  # A row was written after the check.

@@ -86,6 +86,8 @@ def equals_before(current: Current | None, change: RowChange, tolerance_s: float
         return False
     if current.expires_ns is None or change.before_expires_ns is None:
         return current.expires_ns == change.before_expires_ns
+    if current.revision == current.record_revision == change.before.revision:
+        return True  # A restore has brought back that very write, and may have postponed its expiry.
     return abs(current.expires_ns - change.before_expires_ns) <= tolerance_s * NS_PER_S
 
 

@@ -238,6 +238,7 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> dict[s
         "term": raft.term,
         "commit_index": raft.commit_index,
         "applied_index": replica.applier.applied_index,
+        "leader_time": time_text(replica.log_time.now_ns()) if replica.leads else None,
         "voters_wanted": voters_configured(replica),
         "members": member_statuses(replica),
         "archive": {"on": state.archiving.on, "through": state.archiving.through}

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,6 +13,7 @@ from neumann import Extend, Row, RowChange
 from neumann.errors import ConditionFailed, TooLarge, Unavailable
 
 BATCH_ROWS = 10
+HOUR_NS = 3600 * 10**9
 
 
 @pytest.fixture
@@ -72,6 +74,22 @@ def test_a_closed_revert_reports_how_far_it_came_and_can_be_finished(db):
     assert raised.value.detail["reverted"] == BATCH_ROWS
     with db:
         assert db.revert(changes) == (30, [])
+
+
+@pytest.mark.parametrize("hours_ahead", [-2, 2])
+def test_the_clock_of_the_client_does_not_affect_expiry(db, hours_ahead):
+    db.transport.context.wall_ns = lambda: time.time_ns() + hours_ahead * HOUR_NS
+    [change] = deleted(db.status(), 1)
+    change = change._replace(before_expires_ns=time.time_ns() + HOUR_NS)
+    assert db.revert([change]) == (1, [])
+    assert db.revert([change]) == (0, [])
+
+
+def test_the_very_write_of_before_is_no_conflict_if_its_expiry_was_postponed(db):
+    [change] = deleted(db.status(), 1)
+    db.put("t", change.key, "old", expires_in=3600)
+    change = change._replace(before=db.get("t", change.key), before_expires_ns=time.time_ns() + 2 * HOUR_NS)
+    assert db.revert([change]) == (0, [])
 
 
 def test_concurrent_reverts_write_each_row_once(db):
