@@ -117,7 +117,7 @@ class Revert:
     @contextmanager
     def spooled(self, changes: Iterable[RowChange]) -> Iterator[None]:
         """Read and validate all changes, and keep them for the block."""
-        if isinstance(changes, str | bytes | RowChange) or not isinstance(changes, Iterable):
+        if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
             raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
         cluster_id = self._call(self._read_status)
         with open_spool() as self._spool:
