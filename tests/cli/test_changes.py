@@ -89,3 +89,15 @@ def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
     file.write_bytes(line)
     assert run(*revert).json["reverted"] == 1
     assert contents(db, "carts") == {key: pack_value(ODD), "good": pack_value(1)}
+
+
+def test_ten_digits_are_an_index_as_after_a_restore(admin, tmp_path):
+    repository = tmp_path / "backups"
+    with neumann.sync.open(tmp_path / "data", protect=repository) as first:
+        first.put("t", "k", 0)
+    neumann.Repository(repository).restore(tmp_path / "data", until="latest")
+    with neumann.sync.open(tmp_path / "data", protect=repository) as restored:
+        since = restored.put("t", "k", 1)
+        restored.put("t", "k", 2)
+        change = admin("diff", "--from", str(since), "--data-dir", tmp_path / "data", "--format=json").json
+    assert change["before"]["revision"] == since >= 10**9

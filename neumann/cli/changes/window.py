@@ -24,8 +24,8 @@ from neumann.errors import BadInput, Forbidden, NeumannError, RefusedByState
 from neumann.runtime import file_env
 from neumann.sync.store import Store
 
-_INDEX = re.compile(r"[0-9]{1,9}|[0-9]{1,3}(,[0-9]{3})+")
-"""Ten digits are seconds since 1970, as in the other commands."""
+_INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
+"""After a restore an index has ten digits, so seconds since 1970 need a leading @."""
 _WINDOW_OPTIONS = (
     click.option(
         "--from",
