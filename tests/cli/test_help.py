@@ -82,6 +82,10 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
     exported.write_text('{"table": "t", "key": "k", "value": 2}')
     if name == "backup":
         (scratch / "wal").symlink_to(server.archive)
+    if name == "history":
+        (scratch / "log").mkdir()
+        (scratch / "log/wal").symlink_to(server.archive)
+    window = ["--from", "0", "--repo", scratch / "log"]
     restore = ["--wal-dir", server.archive, "--until", "latest", "--as-new-cluster", "--node-id", "x"]
     given: dict[str, list[object]] = {
         "archive-stop": ["--reason", "here archive_command is set, so it is refused"],
@@ -104,6 +108,9 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "delete": ["t", "absent"],
         "expire": ["--repo", server.data_dir / "raft"],
         "delete-all": ["absent"],
+        "diff": window,
+        "history": ["t", "k", *window],
+        "revert": window,
         "drill": ["--repo", scratch],
         "export": ["t"],
         "get": ["t", "k"],
@@ -147,7 +154,7 @@ def test_every_command_speaks_json(server: Server, archived: Path, online: Admin
         # Refused: archiving is set up, n9 has not joined, and the state is the only one.
         refused = name in ("archive-stop", "member-promote", "rejoin")
         assert ended.code == (RefusedByState.exit_code if refused else 0), (name, ended)
-        json.loads(ended.out or ended.err)
+        json.loads(ended.out.splitlines()[0] if name == "history" else ended.out or ended.err)
 
 
 # --- completion ----------------------------------------------------------------------------------
