@@ -105,7 +105,16 @@ def diff(
                 before = _read(old.get, start.history, table, key)
                 after = _read(new.get, end.history, table, key)
                 if before.content != after.content:
-                    yield RowChange(table, key, *_sides(before, after), cluster_id, writes, index, time_ns)
+                    yield RowChange(
+                        table,
+                        key,
+                        *_sides(before, after),
+                        cluster_id,
+                        writes,
+                        index,
+                        time_ns,
+                        before.postponed_ns,
+                    )
 
     return RowChanges(changes(), bound_of(start), bound_of(end), cluster_id)
 
@@ -128,7 +137,11 @@ def history(
 
     def add(before: _RowState, after: _RowState, index: int, time_ns: int) -> None:
         if (before.content, before.revision) != (after.content, after.revision):
-            changes.add(RowChange(table, key, *_sides(before, after), cluster_id, 1, index, time_ns))
+            changes.add(
+                RowChange(
+                    table, key, *_sides(before, after), cluster_id, 1, index, time_ns, before.postponed_ns
+                )
+            )
 
     def observe(entry: AppliedEntry) -> None:
         if address in entry.written or record_address in entry.written:
@@ -199,6 +212,7 @@ class _RowState(NamedTuple):
     row: Row | None = None
     expires_ns: int | None = None
     content: tuple[bytes, int | None] | None = None
+    postponed_ns: int = 0
 
     @property
     def revision(self) -> int:
@@ -217,7 +231,8 @@ def _read(lookup: Lookup, lineage: History, table: str, key: str) -> _RowState:
     if record.origin is not None:
         _, written_ns = record.origin
     due_ns = written_ns + round(record.seconds * NS_PER_S)
-    return _RowState(row, due_ns + lineage.undone_ns(written_ns), (packed, due_ns))
+    postponed_ns = lineage.undone_ns(written_ns)
+    return _RowState(row, due_ns + postponed_ns, (packed, due_ns), postponed_ns)
 
 
 def _record_address(table: str, key: str) -> str:

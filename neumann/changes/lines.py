@@ -28,6 +28,7 @@ def change_line(change: RowChange) -> str:
         "index": change.index,
         "time": time_text(change.time_ns),
         "cluster_id": change.cluster_id,
+        "before_postponed_ns": change.before_postponed_ns,
     }
     return json.dumps(fields, ensure_ascii=False)
 
@@ -74,6 +75,7 @@ def _change(fields: object) -> RowChange:
         writes=_field(fields, "writes", int),
         index=_field(fields, "index", int),
         time_ns=parse_time(_field(fields, "time", str)),
+        before_postponed_ns=_field(fields, "before_postponed_ns", int),
     )
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import neumann.upgrade_guard_0_5  # noqa: F401
 from neumann.archive.targets import parse_time
 from neumann.client import arguments, reads
-from neumann.client.revert_check import Current, equals_before, is_untouched, read_current
+from neumann.client.revert_check import Current, equals_before, is_untouched, read_current, reverted_record
 from neumann.client.revert_spool import RevertSpool, Step, open_spool
 from neumann.client.row_change import RowChange
 from neumann.client.rows import condition, row_of
@@ -229,7 +229,7 @@ class Revert:
         if current is None and (change.before is None or has_expired):
             return Action.NONE
         if not is_untouched(current, change):
-            return Action.NONE if equals_before(current, change, self._context.timeout_s) else Action.CONFLICT
+            return Action.NONE if equals_before(current, change) else Action.CONFLICT
         if change.before is None:
             return Action.DELETE
         return Action.EXPIRE if has_expired else Action.PUT
@@ -291,6 +291,7 @@ class Revert:
             after=row_of(step.table, step.key, (step.value, index, now_ns)) if is_put else None,
             before_expires_ns=undone.after_expires_ns,
             after_expires_ns=step.expires_ns if is_put else None,
+            before_postponed_ns=0,
             writes=1,
             index=index,
             time_ns=now_ns,
@@ -328,9 +329,9 @@ def _batch(steps: list[Step], now_ns: int) -> command.Command:
         else:
             operations.append((command.DELETE, step.table, step.key, same_row, None))
         if is_put and step.expires_ns is not None:
-            seconds = (step.expires_ns - now_ns) / NS_PER_S
-            code, table, key, _, record = command.expiry_record(step.table, step.key, seconds)
-            records.append((code, table, key, same_record, record))
+            key = command.expiry_key(step.table, step.key)
+            record = reverted_record(step.table, step.key, step.expires_ns, now_ns)
+            records.append((command.PUT, command.EXPIRY_TABLE, key, same_record, record))
         elif same_record is not None:
             key = command.expiry_key(step.table, step.key)
             operations.append((command.CHECK, command.EXPIRY_TABLE, key, same_record, None))

@@ -15,14 +15,27 @@ from neumann.format import command, values
 from neumann.format.command import EXPIRY_TABLE
 from neumann.format.times import NS_PER_S
 
+_REVERTED_TO = "reverted_to_ns"
+
 
 class Current(NamedTuple):
-    """A row that exists. The last two fields are None if it is permanent."""
+    """A row that exists. The optional fields are None if it is permanent."""
 
     value: bytes
     revision: int
     expires_ns: int | None = None
     record_revision: int | None = None
+    reverted_to_ns: int | None = None
+
+
+def reverted_record(table: str, key: str, expires_ns: int, now_ns: int) -> bytes:
+    """Return the expiry record of a reverted row.
+
+    A lifetime counts from the log time of its commit, which is unknown here and may be far ahead of the
+    clocks. So the record also names the intended time, by which a repeated revert recognizes the row."""
+    *_, packed = command.expiry_record(table, key, (expires_ns - now_ns) / NS_PER_S)
+    assert packed is not None
+    return command.pack_value({**command.unpack_value(packed), _REVERTED_TO: expires_ns})
 
 
 async def read_current(transport: Transport, changes: Sequence[RowChange]) -> list[Current | None]:
@@ -63,7 +76,9 @@ def _current(row: Version, stored_record: Version) -> Current | None:
     if record is None or (record.revision or record_revision) != revision:
         return Current(value, revision)
     _, start_ns = record.origin or (record_revision, written_ns)
-    return Current(value, revision, start_ns + round(record.seconds * NS_PER_S), record_revision)
+    expires_ns = start_ns + round(record.seconds * NS_PER_S)
+    reverted_to_ns = command.unpack_value(packed).get(_REVERTED_TO)
+    return Current(value, revision, expires_ns, record_revision, reverted_to_ns)
 
 
 def is_untouched(current: Current | None, change: RowChange) -> bool:
@@ -78,17 +93,15 @@ def is_untouched(current: Current | None, change: RowChange) -> bool:
     return current.revision == change.after.revision and _has_value(current, change.after)
 
 
-def equals_before(current: Current | None, change: RowChange, tolerance_s: float) -> bool:
-    """Whether the row exists, and has the value and the expiry time of `before`.
-
-    A lifetime counts from the commit, so an earlier revert has set the time only within `tolerance_s`."""
+def equals_before(current: Current | None, change: RowChange) -> bool:
+    """Whether the row exists, and has the value and the expiry time of `before`."""
     if current is None or change.before is None or not _has_value(current, change.before):
         return False
     if current.expires_ns is None or change.before_expires_ns is None:
         return current.expires_ns == change.before_expires_ns
-    if current.revision == current.record_revision == change.before.revision:
-        return True  # A restore has brought back that very write, and may have postponed its expiry.
-    return abs(current.expires_ns - change.before_expires_ns) <= tolerance_s * NS_PER_S
+    if current.reverted_to_ns == change.before_expires_ns:
+        return True
+    return current.expires_ns == change.before_expires_ns - change.before_postponed_ns
 
 
 def _has_value(current: Current, row: Row) -> bool:

@@ -74,6 +74,7 @@ class RevertSpool:
             change.writes,
             change.index,
             change.time_ns,
+            change.before_postponed_ns,
         )
         try:
             self._database.execute(

@@ -29,3 +29,5 @@ class RowChange(NamedTuple):
     """The index of the last of those entries."""
     time_ns: int = 0
     """The time of that entry."""
+    before_postponed_ns: int = 0
+    """How much of `before_expires_ns` is due to restores, which postpone every expiry."""

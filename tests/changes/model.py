@@ -54,10 +54,11 @@ class State(NamedTuple):
 class World:
     """A cluster that writes and is restored. `states` includes the states that a restore has undone."""
 
-    def __init__(self, root: Path, seed: int):
+    def __init__(self, root: Path, seed: int, start_ns: int):
         self.root = root
         self.rng = random.Random(seed)
         self.cluster = Cluster.fresh(RealDisk(), str(root), seed, f"{root}/repo/wal")
+        self.cluster.wall_ns = start_ns
         self.repo = neumann.Repository(root / "repo")
         self.states = [State(0, self.cluster.manifest.history, {}, frozenset(), None)]
         self.times = {}

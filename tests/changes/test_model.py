@@ -5,16 +5,20 @@ import time
 import pytest
 
 import neumann.sync
+from neumann.changes.lines import change_line, read_changes
 from neumann.errors import ConditionFailed
 from neumann.restore import replay
 from tests.changes.model import ROWS, World
+from tests.support.histories import SECOND, T0
 
 USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
 
 
-@pytest.fixture(scope="module", params=range(8))
+@pytest.fixture(scope="module", params=range(12))
 def world(request, tmp_path_factory):
-    world = World(tmp_path_factory.mktemp("world"), request.param)
+    """In the past, the short lifetimes are over. In the future, log time is ahead of every clock."""
+    start_ns = T0 if request.param < 8 else time.time_ns() + 60 * SECOND
+    world = World(tmp_path_factory.mktemp("world"), request.param, start_ns)
     world.work(15)
     for _ in range(request.param % 4):
         world.restore(world.rng.choice(world.states))
@@ -114,3 +118,13 @@ def test_revert(world, later_entries, tmp_path):
             assert [(one.table, one.key) for one in result.conflicts] == conflicts
             assert result.reverted == count
             assert values_in(db) == values
+
+
+def test_a_restore_of_the_earlier_state_leaves_nothing_to_revert(world, tmp_path):
+    """Earlier restores have postponed the expiry times of that state."""
+    last = world.states[-1]
+    since = [state for state in world.states if state.history == last.history][1]
+    lines = [change_line(change).encode() for change in world.repo.diff(since.bound, last.bound)]
+    world.repo.restore(tmp_path / "data", until_index=since.index)
+    with neumann.sync.open(tmp_path / "data", shared=False) as db:
+        assert db.revert(read_changes(lines, "diff")) == (0, [])

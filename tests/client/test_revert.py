@@ -85,11 +85,11 @@ def test_the_clock_of_the_client_does_not_affect_expiry(db, hours_ahead):
     assert db.revert([change]) == (0, [])
 
 
-def test_the_very_write_of_before_is_no_conflict_if_its_expiry_was_postponed(db):
+def test_the_same_value_with_a_slightly_different_expiry_is_a_conflict(db):
     [change] = deleted(db.status(), 1)
-    db.put("t", change.key, "old", expires_in=3600)
-    change = change._replace(before=db.get("t", change.key), before_expires_ns=time.time_ns() + 2 * HOUR_NS)
-    assert db.revert([change]) == (0, [])
+    db.put("t", change.key, "old", expires_in=3601)
+    change = change._replace(before_expires_ns=db.get("t", change.key).time_ns + HOUR_NS)
+    assert db.revert([change], skip_conflicts=True) == (0, [change])
 
 
 def test_concurrent_reverts_write_each_row_once(db):

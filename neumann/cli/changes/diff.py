@@ -33,9 +33,9 @@ def diff(
     The states come from the repository. A running store uploads its log first. This needs disk space in
     TMPDIR for a copy of the store.
 
-    --format json prints every change as a line with table, key, before, after, writes, index, time and
-    cluster_id. Both before and after are null, or have value, revision, time and expires. Values have the
-    same form as in export.
+    --format json prints every change as a line with table, key, before, after, writes, index, time,
+    cluster_id and before_postponed_ns. Both before and after are null, or have value, revision, time and
+    expires. Values have the same form as in export.
     """
     summary = Summary(("inserted", "updated", "deleted"), limit)
     with (
