@@ -35,7 +35,7 @@ from neumann.cli.options import (
     open_backends,
     open_repository,
 )
-from neumann.cli.row_keys import key_json_option, key_of, key_text
+from neumann.cli.row_keys import key_cell, key_json_option, key_of
 from neumann.env import Files
 from neumann.errors import NeumannError, NotFound
 from neumann.format import names
@@ -199,7 +199,7 @@ def wal_search(
 
 def _search_text(body: dict[str, Any]) -> str:
     rows = [
-        (e["index"], e["time"], e["timeline"], e["op"], f"{e['table']}/{key_text(e['key'])}", _remark(e))
+        (e["index"], e["time"], e["timeline"], e["op"], f"{e['table']}/{key_cell(e['key'])}", _remark(e))
         for e in body["entries"]
     ]
     text = [output.table(("index", "time", "timeline", "op", "row", ""), rows)] if rows else ["nothing found"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -56,6 +57,11 @@ def key_text(key: str) -> str:
     except BadInput:  # an ordinary key
         parts = ()
     return output.one_line(json.dumps(parts, ensure_ascii=False, default=_part_to_json) if parts else key)
+
+
+def key_cell(key: str) -> str:
+    """A key in a listing. Scripts pass it on to other commands, so only a terminal shows its parts."""
+    return key_text(key) if sys.stdout.isatty() else output.one_line(key)
 
 
 def _part_from_json(part: Any) -> Any:

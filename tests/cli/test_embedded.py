@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import pty
 import shutil
+from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from uuid import UUID
 
@@ -12,7 +14,7 @@ import pytest
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.cli.call import Call
-from neumann.cli.row_keys import key_of, key_text
+from neumann.cli.row_keys import key_cell, key_of, key_text
 from neumann.errors import BadInput, ConditionFailed, Corrupt, NeumannError, NotFound, Unavailable
 from tests.support.cluster import Cluster
 
@@ -84,8 +86,8 @@ def test_the_directory_names_repository_key_and_retention_and_a_copy_opens(admin
         assert admin("put", *row, "-5").code == 0
         db.wait_protected(60)
         assert admin("get", *row, "--until", "latest").json == -5
-        assert '["ann", 43]' in admin("wal-search", "--table", *row).out
-        assert '["ann", 43]' in admin("query", "SELECT key FROM t", "--data-dir", data).out
+        assert neumann.key("ann", 43) in admin("wal-search", "--table", *row).out
+        assert neumann.key("ann", 43) in admin("query", "SELECT key FROM t", "--data-dir", data).out
         assert admin("scan", "t", "--data-dir", data).out.split()[0] == neumann.key("ann", 43)
         assert Call(None, None, "text", None, None, 60, True, node_dir=str(data)).backup.keep_min == 9
         restore = "restore", "--data-dir", data, "--until", "latest", "--as-new-cluster", "--to", copy
@@ -109,3 +111,9 @@ def test_a_tuple_key_can_be_typed_as_it_is_shown():
 def test_an_invalid_tuple_key_is_refused(text):
     with pytest.raises(BadInput):
         key_of(None, text)
+
+
+def test_a_terminal_shows_the_parts_of_a_key():
+    ours, theirs = pty.openpty()
+    with open(ours), open(theirs, "w") as terminal, redirect_stdout(terminal):
+        assert key_cell(neumann.key("ann", 43)) == '["ann", 43]'

@@ -13,7 +13,7 @@ import click
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
-from neumann.cli.row_keys import KeyArgument, key_json_option, key_of, key_text
+from neumann.cli.row_keys import KeyArgument, key_cell, key_json_option, key_of, key_text
 from neumann.cli.rows.node_rows import NodeRows, count, path_of
 from neumann.config import parse_duration
 from neumann.errors import BadInput, NotFound, TooLarge, Unavailable
@@ -255,7 +255,7 @@ def _row_text(call: Call, row: dict[str, Any]) -> str:
     if call.as_json:
         return json.dumps(row, ensure_ascii=False)
     # A script passes the first column to other commands, so it gets the stored key.
-    key = key_text(row["key"]) if sys.stdout.isatty() else output.one_line(row["key"])
+    key = key_cell(row["key"])
     return f"{key}\t{row['revision']}\t{json.dumps(row['value'], ensure_ascii=False)}"
 
 

@@ -12,7 +12,7 @@ from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
-from neumann.cli.row_keys import key_text
+from neumann.cli.row_keys import key_cell
 from neumann.errors import TooLarge
 from neumann.format import values
 from neumann.query.statement import warnings_of
@@ -78,7 +78,7 @@ def _table(body: _Body) -> str:
 
 
 def _cell(value: object) -> str:
-    """The value as SQL writes it; text without quotes, and on one line. A tuple key shows its parts."""
+    """The value as SQL writes it; text without quotes, and on one line."""
     match value:
         case None:
             return "NULL"
@@ -87,5 +87,5 @@ def _cell(value: object) -> str:
         case {"$float": str() as name}:
             return name
         case str():
-            return key_text(value)
+            return key_cell(value)
     return output.one_line(value)
