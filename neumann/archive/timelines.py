@@ -37,6 +37,7 @@ from typing import NamedTuple
 from neumann.archive.catalog import Catalog
 from neumann.archive.search import Query, client_writes, search
 from neumann.archive.targets import Target, TargetKind
+from neumann.backends.router import key_file_of
 from neumann.errors import BadInput, ColdObject, Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.frame import Kind
@@ -341,9 +342,10 @@ def _ambiguity(
     error.detail["retire"] = retire
     error.detail["forks"] = indexes
     location, _, folder = catalog.directory.rpartition("/")
+    options = repository_options(location, key_file_of(catalog.disk, location))
     error.remedy = "; ".join(
         [
-            diff_commands(indexes, repository_options(location) if folder == names.WAL else ()),
+            diff_commands(indexes, options if folder == names.WAL else ()),
             "choose one: " + "; ".join(f"--timeline {side}" for side in sides),
             "with --to DIR --as-new-cluster, that gives a copy from which to take the rows of one side",
             *(

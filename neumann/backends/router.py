@@ -88,6 +88,11 @@ class Backends:
         _, storage = self._encrypted.get(location) or ("", self.backend(location))
         Keyring(storage, key_file).change(new_key_file)
 
+    def key_file(self, location: str) -> str:
+        """The key file with which this repository was opened, or ""."""
+        key_file, _ = self._encrypted.get(location, ("", None))
+        return key_file
+
     def mount(self, backend: Backend) -> None:
         """Serve everything at and below the backend's location from it."""
         self._mounted = {**self._mounted, backend.location: backend}
@@ -190,6 +195,11 @@ class Backends:
 def parallel_reads(files: Files, location: str) -> int:
     """How many threads should read from a location."""
     return files.parallel_reads(location) if isinstance(files, Backends) else 1
+
+
+def key_file_of(files: Files, location: str) -> str:
+    """See `Backends.key_file`. A plain disk has no encrypted repository."""
+    return files.key_file(location) if isinstance(files, Backends) else ""
 
 
 def is_plain_file(files: Files, path: str) -> bool:

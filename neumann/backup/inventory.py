@@ -24,7 +24,7 @@ from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names
 from neumann.format.history import HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, repository_options
 
 FOREVER_NS = 1 << 64
 
@@ -85,6 +85,7 @@ def take(
             next((str(error) for error in corrupt), retired),
             _conflict(repository, catalog, own),
             _fences(catalog, list(by_timeline), own),
+            repository_options(repository.location, repository.key_file),
         ),
         foreign,
     )
@@ -131,10 +132,11 @@ def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> s
     others = timelines.competitors(catalog, own)
     if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
         return ""
+    options = repository_options(repository.location, repository.key_file)
     return (
         f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
         f"other lacks; {diffs_of(repository, catalog, [own, *others])}; "
-        f"to keep only {own}: {admin_command('timeline-retire', *others)}"
+        f"to keep only {own}: {admin_command('timeline-retire', *others, *options)}"
     )
 
 

@@ -114,7 +114,8 @@ class SegmentItem(NamedTuple):
 class Contents(NamedTuple):
     """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
     nothing, or "". `conflict` is a reason to keep all backups and log, or "". `fences` are the segments
-    that show the end of a timeline above `own`, which would otherwise be `latest`."""
+    that show the end of a timeline above `own`, which would otherwise be `latest`. `options` name the
+    repository in a command."""
 
     timelines: Mapping[Timeline, TimelineItem]
     own: Timeline
@@ -123,6 +124,7 @@ class Contents(NamedTuple):
     suspended: str = ""
     conflict: str = ""
     fences: Sequence[str] = ()
+    options: Sequence[str] = ()
 
 
 class RetentionPlan(NamedTuple):
@@ -197,11 +199,12 @@ def _rival(contents: Contents, since_ns: int) -> str:
         if other.last_time_ns > made_ns:
             when = f"{time_text(made_ns, 0)}, when " if made_ns else ""  # the first timeline has no time
             fork_index = _fork_index(contents, contents.own, other.timeline)
-            diffs = diff_commands({str(contents.own): fork_index, str(other.timeline): fork_index})
+            forks = {str(contents.own): fork_index, str(other.timeline): fork_index}
+            diffs = diff_commands(forks, contents.options)
             return (
                 f"timeline {other.timeline} may be alive: it has not ended, and its log continues after "
                 f"{when}{contents.own} was created; {diffs}; if {other.timeline} is not needed: "
-                + admin_command("timeline-retire", other.timeline)
+                + admin_command("timeline-retire", other.timeline, *contents.options)
             )
     return ""
 

@@ -93,7 +93,8 @@ def conflict_error(
     repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, others: list[Timeline]
 ) -> WrongHistory:
     """The error for a cluster whose timeline competes with these others."""
-    command = admin_command("timeline-retire", "--repo", repository.location, *others)
+    options = repository_options(repository.location, repository.key_file)
+    command = admin_command("timeline-retire", *options, *others)
     return WrongHistory(
         f"`latest` in {repository.location} does not mean this cluster's timeline {timeline}: another "
         f"cluster has written timeline {' and '.join(map(str, others))} there",

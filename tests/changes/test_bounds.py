@@ -3,12 +3,14 @@
 import re
 import shlex
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
 import neumann
 from neumann import errors
-from neumann.backup import retire
+from neumann.backends.keys import create_key_file
+from neumann.backup import inventory, policy, retire
 from neumann.backup.access import opened
 from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
@@ -106,19 +108,33 @@ def test_closed_changes_do_not_look_complete(repo, cluster):
         next(changes)
 
 
+def encrypted_copy(repo, location, key_file):
+    create_key_file(key_file)
+    with opened(location, key_file) as (_, files):
+        for path in filter(Path.is_file, Path(repo.location).rglob("*")):
+            files.backend.put(str(path.relative_to(repo.location)), [path.read_bytes()])
+    return neumann.Repository(location, encryption_key_file=key_file)
+
+
 def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
     child = restored(repo, cluster, tmp_path / "new", until="latest")
     cluster.wall_ns = child.wall_ns + SECOND
     cluster.put("old", 1)
     cluster.seal()
+    key_file = str(tmp_path / "key")
+    repo = encrypted_copy(repo, str(tmp_path / "encrypted"), key_file)
     with pytest.raises(errors.WrongHistory) as refused:
         repo.diff("a")
-    with opened(repo.location) as (_, files):
+    with opened(repo.location, key_file) as (_, files):
+        contents = inventory.take(files).contents
         running = retire.latest_conflict(files, cluster.manifest.history.timeline)
     commands, same = (
         re.findall(r"neumann-admin (diff [^;]+);(?=.*timeline-retire)", error.remedy)
         for error in (refused.value, running)
     )
     assert commands == same
+    for conflict in (contents.conflict, ""):
+        held = policy.plan(contents._replace(conflict=conflict), policy.Keep()).held
+        assert all(command in held for command in commands)
     outputs = [admin(*shlex.split(command), "--format", "json").out for command in commands]
     assert [set(re.findall(r'"key": ?"(\w+)"', output)) for output in outputs] == [{"old"}, {"new"}]
