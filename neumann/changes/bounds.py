@@ -13,7 +13,8 @@ from neumann.backup.restoring import planned_in_scratch
 from neumann.env.interfaces import Env
 from neumann.errors import BadInput, BeyondArchive, WrongHistory
 from neumann.format.history import History
-from neumann.restore.path import CutPoint, empty_snapshots, snapshots_in, windows
+from neumann.format.times import time_text
+from neumann.restore.path import CutPoint, Window, empty_snapshots, snapshots_in, windows
 from neumann.restore.plan import Plan
 
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
@@ -53,8 +54,8 @@ class Planner(ExitStack):
 
     def between(self, since: BoundLike, until: BoundLike) -> tuple[Plan, Plan]:
         """Plan both bounds. Raises BadInput if they are swapped, and WrongHistory if they are unrelated."""
-        first = self.plan(since)
         last = self.plan(until)
+        first = self._plan_start(since, last)
         start = first.path
         end = last.path
         if start.cut.history.records[0] != end.cut.history.records[0]:
@@ -93,16 +94,39 @@ class Planner(ExitStack):
 
     def oldest(self, last: Plan) -> Plan:
         """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
+        if window := self._oldest_window(last):
+            return self.at(last.path.cut.history, window.first_index)
+        raise BeyondArchive(
+            f"{self._files.location} has no log that leads to {last.path.target.text}",
+            remedy="neumann-admin backup-list shows the restorable windows",
+        )
+
+    def _oldest_window(self, last: Plan) -> Window | None:
         cut = last.path.cut
         snapshots, _ = snapshots_in(self._files.files, self._files.source.snapshot_directory)
         snapshots += empty_snapshots(last.catalog, snapshots, last.request.block_bytes)
         for window in windows(last.catalog, snapshots, cut.history):
             if window.first_index < min(window.last_index, cut.index):
-                return self.at(cut.history, window.first_index)
-        raise BeyondArchive(
-            f"{self._files.location} has no log that leads to {last.path.target.text}",
-            remedy="neumann-admin backup-list shows the restorable windows",
-        )
+                return window
+        return None
+
+    def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
+        """The refusal of a time that is too early has the earliest valid index in `detail["oldest"]`."""
+        try:
+            return self.plan(since)
+        except BeyondArchive as refusal:
+            if isinstance(since, Bound) or (target := self._target(since)).kind is not TargetKind.TIME:
+                raise
+            window = self._oldest_window(last)
+            created_ns = last.path.cut.history.records[0].time_ns
+            if window is None or target.time_ns >= (window.first_time_ns or created_ns):
+                raise
+            event = "the oldest restorable log begins" if window.first_index else "the store was created"
+            raise BeyondArchive(
+                f"{target.text} is before {event}, at {time_text(window.first_time_ns or created_ns)}",
+                remedy=f"to start there, pass since={window.first_index}",
+                detail={"oldest": window.first_index},
+            ) from refusal
 
     def _plan(self, target: Target, timeline: str) -> Plan:
         return self.enter_context(

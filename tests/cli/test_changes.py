@@ -7,7 +7,7 @@ import pytest
 
 import neumann.sync
 from neumann.backends.keys import create_key_file
-from neumann.errors import BadInput, ConditionFailed
+from neumann.errors import BadInput, BeyondArchive, ConditionFailed
 from neumann.format.command import pack_value
 
 ODD = {1: b"\xff", "n": [2**64 - 1, 5.0, float("nan"), None], "tag": {"$bytes": "é\u2028"}}
@@ -101,3 +101,12 @@ def test_ten_digits_are_an_index_as_after_a_restore(admin, tmp_path):
         restored.put("t", "k", 2)
         change = admin("diff", "--from", str(since), "--data-dir", tmp_path / "data", "--format=json").json
     assert change["before"]["revision"] == since >= 10**9
+
+
+@pytest.mark.parametrize("words", [("history", "young", "a key"), ("revert", "--table=young", "--confirm")])
+def test_a_start_before_the_store_existed_gives_a_command_that_only_reads(admin, run, db, words):
+    db.put("young", "a key", "its value")
+    refused = run(*words, "--from", "1 day ago")
+    assert refused.code == BeyondArchive.exit_code
+    assert "its value" in admin(*shlex.split(refused.err.rpartition("neumann-admin ")[2])).out
+    assert db.get("young", "a key")

@@ -13,11 +13,11 @@ from itertools import islice
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from neumann.changes.lines import change_line, read_changes
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
+from neumann.cli.changes.command_line import this_command
 from neumann.cli.changes.diff import counted
 from neumann.cli.changes.text import Summary, bounds_text, row_name
 from neumann.cli.changes.window import Window, connect, selection_options, window_options
@@ -27,7 +27,6 @@ from neumann.client.row_change import RowChange
 from neumann.errors import BadInput, ConditionFailed, NeumannError, OutcomeUnknown, StorageFailed
 from neumann.format.times import time_text
 from neumann.progress import no_progress
-from neumann.remedy import admin_command
 from neumann.sync.transport import finish
 from neumann.tools.streams import journal
 
@@ -145,7 +144,7 @@ class _Run:
 
     def preview(self, skip_conflicts: bool) -> None:
         work = self._work
-        command = _this_command(**self.bounds, confirm=True)
+        command = this_command(**self.bounds, confirm=True)
         lines = ["", self._summary.text(), "", *self._conflict_lines()]
         lines.append("This is a preview; nothing was written.")
         if work.planned:
@@ -173,17 +172,17 @@ class _Run:
                 raise self._stopped(error, undo_path) from error
         lines = [*self._conflict_lines(), f"{count(work.reverted)} reverted"]
         if work.reverted:
-            undo = _this_command(**dict.fromkeys(_SELECTION), path=undo_path, undo_file=None)
+            undo = this_command(**dict.fromkeys(_SELECTION), path=undo_path, undo_file=None)
             lines.append(f"To undo this revert, run:\n  {undo}")
         self._show({"confirmed": True, "undo_file": undo_path if work.reverted else None}, lines)
 
     def _stopped(self, error: NeumannError, undo_path: str) -> NeumannError:
         """Add the command that continues. Relative bounds would select other changes by then."""
         if isinstance(error, ConditionFailed):
-            command = _this_command(**self.bounds, undo_file=None, skip_conflicts=True)
+            command = this_command(**self.bounds, undo_file=None, skip_conflicts=True)
             remedy = f"a preview lists the conflicts; to revert only the other rows, run {command}"
         else:
-            command = _this_command(**self.bounds, undo_file=None)
+            command = this_command(**self.bounds, undo_file=None)
             remedy = "; ".join(filter(None, (error.remedy, f"to continue, run {command}")))
         detail = {**error.detail, "reverted": self._work.reverted, "command": command}
         if os.path.getsize(undo_path):
@@ -222,19 +221,3 @@ def _inverse(change: RowChange) -> RowChange:
         before_expires_ns=change.after_expires_ns,
         after_expires_ns=change.before_expires_ns,
     )
-
-
-def _this_command(**replaced: object) -> str:
-    """Return this command line with some parameters replaced. None removes one."""
-    context = click.get_current_context()
-    words: list[object] = []
-    for param in context.command.params:
-        name = param.name or ""
-        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        value = replaced.get(name, context.params[name] if is_given else None)
-        if value is True:
-            words.append(param.opts[0])
-        elif value is not None:
-            for one in value if isinstance(value, tuple) else (value,):
-                words += [param.opts[0], one]
-    return admin_command("revert", *words)

@@ -6,7 +6,8 @@ import re
 import signal
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import click
@@ -16,11 +17,12 @@ from neumann.changes import compare
 from neumann.changes.bounds import BoundLike
 from neumann.cli import output, settings
 from neumann.cli.call import Call
+from neumann.cli.changes.command_line import this_command
 from neumann.cli.options import open_repository, query_cluster, repo_option
 from neumann.client import Client, arguments
 from neumann.env import local
 from neumann.env.tls import Credentials
-from neumann.errors import BadInput, Forbidden, NeumannError, RefusedByState
+from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
 from neumann.runtime import file_env
 from neumann.sync.store import Store
 
@@ -91,6 +93,7 @@ class Window(NamedTuple):
         with (
             open_repository(call, self.repo) as files,
             output.progress("reading the log", quiet=call.quiet) as progress,
+            _offering_oldest(),
         ):
             return read(
                 file_env(files.files),
@@ -125,6 +128,17 @@ class Window(NamedTuple):
         if failure is not None:
             output.remark(f"warning: the repository may lack the newest writes: {failure.message}")
         return cluster.timeline
+
+
+@contextmanager
+def _offering_oldest() -> Iterator[None]:
+    """If --from is too early, give the command that starts at the oldest state, but never one that writes."""
+    try:
+        yield
+    except BeyondArchive as error:
+        if "oldest" in error.detail:
+            error.remedy = f"to start there, run {this_command(since=error.detail['oldest'], confirm=None)}"
+        raise
 
 
 def _bound(text: str, now_ns: int) -> BoundLike:
