@@ -183,7 +183,7 @@ class Repository:
             tables: Compare only these tables.
             prefix: Compare only the keys that begin with this.
             timeline: Find both bounds on this timeline or its ancestors.
-            progress: Called with the number of log entries replayed, and their total.
+            progress: Called with the number of backup rows copied and log entries replayed, and their total.
 
         Returns:
             An iterator of `RowChange`, in the order of table and key. Its `since` and `until` are the exact
@@ -229,7 +229,7 @@ class Repository:
                 restorable state whose log is kept.
             until: List the changes up to this state.
             timeline: Find both bounds on this timeline or its ancestors.
-            progress: Called with the number of log entries replayed, and their total.
+            progress: Called with the number of backup rows copied and log entries replayed, and their total.
 
         Returns:
             An iterator of `RowChange`, oldest first. Each has the `index` and `time_ns` of its log entry.

@@ -38,23 +38,33 @@ class Span:
             )
             raise error
         self._parts = reach.parts
-        self.entries = sum(part.through_index - part.after_index for part in reach.parts)
+        rows = sum(table.rows for table in first.path.snapshot.manifest.tables)
+        self.work = rows + sum(part.through_index - part.after_index for part in reach.parts)
 
     def replay(self, env: Env, observe: Observer, progress: Progress) -> tuple[View, View]:
         """Replay in the directory of the later plan. Returns the rows at both ends."""
         root = self._last.request.root
         base = self._start.snapshot
-        copy_tables(env.disk, base.directory, root, base.manifest.tables, root, env.backends)
+        env.disk.make_dirs(root)
+        copied = 0
+        for table in base.manifest.tables:
+            copy_tables(env.disk, base.directory, root, [table], root, env.backends)
+            copied += table.rows
+            progress(copied, self.work)
+
+        def report(replayed: int, _: int) -> None:
+            progress(copied + replayed, self.work)
+
         replay = TracedReplay(env.disk, root, base.manifest, self._stretches, self._start.cut.index, observe)
-        replay.run(self._last.catalog, self._parts, self._last.path.cut.history, progress)
+        replay.run(self._last.catalog, self._parts, self._last.path.cut.history, report)
         return replay.views()
 
 
 def replay_spans(
     env: Env, spans: Sequence[Span], observe: Observer, progress: Progress | None
 ) -> list[tuple[View, View]]:
-    """Replay each span, and report the progress of all as one count of log entries."""
-    total = sum(span.entries for span in spans)
+    """Replay each span, and report the progress of all as one count of copied rows and log entries."""
+    total = sum(span.work for span in spans)
     finished = 0
 
     def report(done: int, _: int) -> None:
@@ -65,5 +75,5 @@ def replay_spans(
     views = []
     for span in spans:
         views.append(span.replay(env, observe, report))
-        finished += span.entries
+        finished += span.work
     return views

@@ -138,3 +138,9 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
         assert all(command in held for command in commands)
     outputs = [admin(*shlex.split(command), "--format", "json").out for command in commands]
     assert [set(re.findall(r'"key": ?"(\w+)"', output)) for output in outputs] == [{"old"}, {"new"}]
+
+
+def test_progress_counts_the_rows_of_the_backup(repo, cluster):
+    calls = []
+    repo.diff("latest", progress=lambda *call: calls.append(call))
+    assert calls[0] == (0, 3) and calls[-1] == (3, 3)

@@ -92,7 +92,7 @@ class Window(NamedTuple):
         running = self._upload_log(call)
         with (
             open_repository(call, self.repo) as files,
-            output.progress("reading the log", quiet=call.quiet) as progress,
+            output.progress("reading the repository", quiet=call.quiet) as progress,
             _offering_oldest(),
         ):
             return read(
