@@ -228,8 +228,10 @@ class Revert:
         has_expired = _has_passed(change.before_expires_ns, self._now_ns())
         if current is None and (change.before is None or has_expired):
             return Action.NONE
+        if equals_before(current, change):
+            return Action.NONE
         if not is_untouched(current, change):
-            return Action.NONE if equals_before(current, change) else Action.CONFLICT
+            return Action.CONFLICT
         if change.before is None:
             return Action.DELETE
         return Action.EXPIRE if has_expired else Action.PUT
