@@ -110,9 +110,12 @@ def test_closed_changes_do_not_look_complete(repo, cluster):
 
 def encrypted_copy(repo, location, key_file):
     create_key_file(key_file)
+    Path(location).mkdir()
     with opened(location, key_file) as (_, files):
         for path in filter(Path.is_file, Path(repo.location).rglob("*")):
-            files.backend.put(str(path.relative_to(repo.location)), [path.read_bytes()])
+            name = path.relative_to(repo.location)
+            files.backend.make_directory(str(name.parent))
+            files.backend.create(str(name), path.read_bytes())
     return neumann.Repository(location, encryption_key_file=key_file)
 
 
