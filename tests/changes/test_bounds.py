@@ -136,9 +136,9 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
         for error in (refused.value, running)
     )
     assert commands == same
-    for conflict in (contents.conflict, ""):
-        held = policy.plan(contents._replace(conflict=conflict), policy.Keep()).held
-        assert all(command in held for command in commands)
+    verified = [backup._replace(verified=True) for backup in contents.backups]
+    held = policy.plan(contents._replace(backups=verified), policy.Keep()).held
+    assert all(command in held for command in commands)
     outputs = [admin(*shlex.split(command), "--format", "json").out for command in commands]
     assert [set(re.findall(r'"key": ?"(\w+)"', output)) for output in outputs] == [{"old"}, {"new"}]
 
