@@ -476,6 +476,7 @@ class Store:
                     tx.put("done", "42", row.value)
                     tx.delete("open", "42")
 
+
             await db.transact(archive)
             ```
         """

@@ -61,8 +61,8 @@ def archived(server: Server) -> Iterator[Path]:
     yield next(server.archive.glob("*.wal"))
 
 
-def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[object]:
-    """A harmless call of that command. It first returns what is in aside/, then deletes something else."""
+def prepare_files(name: str, server: Server, scratch: Path) -> None:
+    """Create the files that this command needs."""
     kept = scratch / "i/aside/kept"
     if name == "aside-return":
         kept.mkdir(parents=True)
@@ -78,13 +78,18 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         Backends(RealDisk()).repository(f"{scratch}/sealed", f"{scratch}/key").write("records/any", b"")
     if name == "backup-delete":
         shutil.copytree(scratch / "snapshots", scratch / "deleted/snapshots")
-    exported = scratch / "exported"
-    exported.write_text('{"table": "t", "key": "k", "value": 2}')
     if name == "backup":
         (scratch / "wal").symlink_to(server.archive)
     if name == "history":
         (scratch / "log").mkdir()
         (scratch / "log/wal").symlink_to(server.archive)
+
+
+def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[object]:
+    """A harmless call of that command. It first returns what is in aside/, then deletes something else."""
+    prepare_files(name, server, scratch)
+    exported = scratch / "exported"
+    exported.write_text('{"table": "t", "key": "k", "value": 2}')
     window = ["--from", "0", "--repo", scratch / "log"]
     restore = ["--wal-dir", server.archive, "--until", "latest", "--as-new-cluster", "--node-id", "x"]
     given: dict[str, list[object]] = {
