@@ -254,9 +254,7 @@ class Revert:
         self, steps: Iterable[Step], rows_max: int, progress: Progress, save: Save | None
     ) -> None:
         for batch in _groups(((step, step.size) for step in steps), rows_max):
-            # `Extend` may have given a permanent row an expiry since the check, and no condition covers that.
-            has_permanent_rows = any(step.revision and not step.record_revision for step in batch)
-            self._write(self._checked_again(batch) if has_permanent_rows else batch, progress, save)
+            self._write(batch, progress, save)
 
     def _checked_again(self, steps: list[Step]) -> list[Step]:
         changes = (self._spool.change(step.table, step.key) for step in steps)
@@ -266,14 +264,20 @@ class Revert:
 
     def _write(self, steps: list[Step], progress: Progress, save: Save | None) -> None:
         """Write these steps atomically if the cluster's limits allow it."""
+        guards_permanent = True
+        is_whole = len(steps) in (1, self.planned)
         while steps:
             now_ns = self._now_ns()
             try:
-                index = self._call(self._transport.commit, _batch(steps, now_ns))
+                index = self._call(self._transport.commit, _batch(steps, now_ns, guards_permanent))
             except ConditionFailed:  # A row was written after the check.
                 steps = self._checked_again(steps)
                 continue
             except TooLarge as error:
+                if guards_permanent and is_whole:  # The guards must not cost a revert its atomicity.
+                    guards_permanent = False
+                    steps = self._checked_again(steps)
+                    continue
                 if len(steps) == 1 or "limit" not in error.detail:  # Splitting cannot help an oversized row.
                     raise
                 self._write_in_batches(steps, min(_BATCH_ROWS, len(steps) // 2), progress, save)
@@ -316,15 +320,19 @@ def _step(change: RowChange, current: Current | None) -> Step:
         expires_ns=change.before_expires_ns,
         revision=current.revision if current else None,
         record_revision=current.record_revision if current else None,
+        is_expiring=current is not None and current.expires_ns is not None,
     )
 
 
-def _batch(steps: list[Step], now_ns: int) -> command.Command:
+def _batch(steps: list[Step], now_ns: int, guards_permanent: bool) -> command.Command:
+    """`Extend` changes only the expiry record, so each record has a condition too. For a permanent row, that
+    takes one more operation, which is added only with `guards_permanent`."""
     operations: list[command.Operation] = []
     records: list[command.Operation] = []
     for step in steps:
         same_row = condition(step.revision is None, step.revision)
-        same_record = condition(False, step.record_revision)
+        is_guarded = step.revision is not None and (guards_permanent or step.is_expiring)
+        same_record = condition(step.record_revision is None, step.record_revision) if is_guarded else None
         is_put = _is_put(step, now_ns)
         if is_put:
             operations.append((command.PUT, step.table, step.key, same_row, step.value))

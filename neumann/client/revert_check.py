@@ -19,7 +19,7 @@ _REVERTED_TO = "reverted_to_ns"
 
 
 class Current(NamedTuple):
-    """A row that exists. The optional fields are None if it is permanent."""
+    """A row that exists. If it is permanent, it may still have the expiry record of an earlier write."""
 
     value: bytes
     revision: int
@@ -74,7 +74,7 @@ def _current(row: Version, stored_record: Version) -> Current | None:
     packed, record_revision, written_ns = stored_record
     record = command.read_expiry_record(packed)
     if record is None or (record.revision or record_revision) != revision:
-        return Current(value, revision)
+        return Current(value, revision, record_revision=record_revision)
     _, start_ns = record.origin or (record_revision, written_ns)
     expires_ns = start_ns + round(record.seconds * NS_PER_S)
     reverted_to_ns = command.unpack_value(packed).get(_REVERTED_TO)

@@ -18,7 +18,9 @@ _FORMAT_LIMITS = command.Limits(key_bytes_max=limits.KEY_BYTES_MAX)
 _SCHEMA = """
     CREATE TABLE changes (name TEXT, key TEXT, packed BLOB, PRIMARY KEY (name, key));
     CREATE TABLE conflicts (name TEXT, key TEXT, PRIMARY KEY (name, key)) WITHOUT ROWID;
-    CREATE TABLE steps (name TEXT, key TEXT, value BLOB, expires_ns INT, revision INT, record_revision INT);
+    CREATE TABLE steps (
+        name TEXT, key TEXT, value BLOB, expires_ns INT, revision INT, record_revision INT, is_expiring INT
+    );
 """
 
 
@@ -33,6 +35,7 @@ class Step(NamedTuple):
     expires_ns: int | None
     revision: int | None
     record_revision: int | None
+    is_expiring: bool
 
     @property
     def size(self) -> int:
@@ -88,7 +91,7 @@ class RevertSpool:
             ) from None
 
     def add_steps(self, steps: Iterable[Step]) -> None:
-        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?, ?, ?)", steps)
+        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
 
     def add_conflict(self, change: RowChange) -> None:
         self._database.execute("INSERT INTO conflicts VALUES (?, ?)", (change.table, change.key))

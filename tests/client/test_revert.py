@@ -10,7 +10,10 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Extend, Row, RowChange
+from neumann.client.revert import Revert
 from neumann.errors import ConditionFailed, TooLarge, Unavailable
+from neumann.progress import no_progress
+from neumann.sync.transport import finish
 
 BATCH_ROWS = 10
 HOUR_NS = 3600 * 10**9
@@ -65,6 +68,29 @@ def test_an_extend_between_two_batches_is_kept(db, expires_in):
         db.batch([Extend("t", last.key, revision, 7200)])
 
     assert db.revert([*changes, last], skip_conflicts=True, progress=extend) == (39, [last])
+
+
+def overwritten(db, count):
+    changes = deleted(db.status(), count)
+    index = db.batch([neumann.Put("t", change.key, "bad") for change in changes])
+    return [change._replace(after=db.get("t", change.key), index=index) for change in changes]
+
+
+def test_a_full_batch_of_existing_rows_is_atomic(db):
+    assert db.revert(overwritten(db, BATCH_ROWS)).reverted == BATCH_ROWS
+    assert len({row.revision for row in db.scan("t")}) == 1
+
+
+@pytest.mark.parametrize("earlier_expiry", [None, 3600])
+def test_an_extend_of_a_permanent_row_after_the_check_is_kept(db, earlier_expiry):
+    db.put("t", "00", "earlier", expires_in=earlier_expiry)
+    [change] = overwritten(db, 1)
+    revert = Revert(db.transport, lambda start: finish(start()), skip_conflicts=False)
+    with revert.spooled([change]):
+        revert.check()
+        db.batch([Extend("t", change.key, change.index, 7200)])
+        with pytest.raises(ConditionFailed):
+            revert.write(no_progress)
 
 
 def test_a_closed_revert_reports_how_far_it_came_and_can_be_finished(db):
