@@ -16,6 +16,12 @@ EXECUTED = {
     "runbook.md": {"console"},  # test_runbook_page.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py
+    "guides/rows.md": {"python"},  # test_python.py
+    "guides/typed-tables.md": {"python"},  # test_python.py
+    "guides/transactions.md": {"python"},  # test_python.py
+    "guides/queues.md": {"python"},  # test_python.py
+    "guides/watches-and-locks.md": {"python"},  # test_python.py
+    "guides/sql.md": {"python"},  # test_python.py
     "start.md": {"console", "toml"},  # test_tutorial.py
     "guides/deploy.md": {"console", "sh", "toml"},  # test_{deploy,runbook}_page.py, scripts/compose-test
     "guides/kubernetes.md": {"sh"},  # tests/campaigns/kubernetes

@@ -1,4 +1,4 @@
-"""The Python interfaces as docs/guides/python.md describes them: its blocks, docs/examples, and what happens
+"""The Python interfaces as the guides describe them: their blocks, docs/examples, and what happens
 to clients when the leader goes away or the cluster is restored. All tests share one cluster; the last one
 ends it."""
 
@@ -22,9 +22,10 @@ from tests.support.pages import DOCS, Block, blocks
 
 ROOT = DOCS.parent
 PRINTED = "h1:7878,h2:7878,h3:7878"
+TOPICS = ("python", "rows", "typed-tables", "transactions", "queues", "watches-and-locks", "sql")
 BLOCKS = [
     b
-    for page in (DOCS / "guides/python.md", ROOT / "README.md")
+    for page in (*(DOCS / f"guides/{topic}.md" for topic in TOPICS), ROOT / "README.md")
     for b in blocks(page)
     if b.language == "python" and "peers=PEERS" not in b.text  # tests/embedded runs that one
 ]
