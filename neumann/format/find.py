@@ -1,0 +1,185 @@
+"""The request of `find` and `count`, and which rows it selects in which order. PURE.
+
+The *position* of a row is the sort keys of some of its fields (sort_keys.py), a NUL, and its key. The fields
+of the conditions come first, and the `order_by` field last. So conditions, bounds and a cursor together are
+one range of positions, and an index is the sorted positions of a table's rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from neumann.errors import BadInput, Unavailable
+from neumann.format.command import SEPARATOR, pack_value, unpack_value
+from neumann.format.sort_keys import INCOMPARABLE, KINDS, MISSING, PLAIN, sort_key
+
+FIELDS_MAX = 32
+END = b"\xff"
+"""It sorts after every position, because no sort key and no UTF-8 text begins with it."""
+
+
+class Field(NamedTuple):
+    """A top-level field. The first of its `names` that a row has gives its value. `default` is the sort key
+    for a row that has none of them."""
+
+    names: tuple[str, ...]
+    kind: str = PLAIN
+    default: bytes = MISSING
+
+    def with_default(self, value: object) -> Field:
+        """Return this field with a default, which is given in its stored form."""
+        return self._replace(default=sort_key(self.kind, _as_stored(value)))
+
+    def sort_key_in(self, value: object) -> bytes:
+        """Return the sort key of this field in the unpacked value of a row."""
+        if not isinstance(value, dict):
+            return MISSING
+        for name in self.names:
+            if name in value:
+                return sort_key(self.kind, value[name])
+        return self.default
+
+
+class Query(NamedTuple):
+    """Selects the rows whose position is in [`low`, `high`). `table` and `fields` identify the index.
+
+    It travels as it is, and `parse_query` checks it on arrival."""
+
+    table: str
+    fields: tuple[Field, ...]
+    low: bytes
+    high: bytes
+    reverse: bool
+
+    def position(self, key: str, packed: bytes) -> bytes:
+        """Return the position of a row. Results ascend by it, or descend with `reverse`."""
+        return position_of(self.fields, key, packed)
+
+    def matches(self, key: str, packed: bytes | None) -> bool:
+        """Return whether it selects this row of its table. None is a deleted row."""
+        return packed is not None and self.low <= self.position(key, packed) < self.high
+
+    def after(self, position: bytes) -> Query:
+        """Return the part that follows this position, in the direction of the query."""
+        if self.reverse:
+            return self._replace(high=min(self.high, position))
+        return self._replace(low=max(self.low, position + b"\1"))
+
+    def through(self, position: bytes) -> Query:
+        """Return the part up to and including this position, in the direction of the query."""
+        if self.reverse:
+            return self._replace(low=max(self.low, position))
+        return self._replace(high=min(self.high, position + b"\1"))
+
+
+def position_of(fields: Sequence[Field], key: str, packed: bytes) -> bytes:
+    """Return the position of a row. A value that can't be unpacked has no fields."""
+    try:
+        value = unpack_value(packed)
+    except (ValueError, TypeError, OverflowError, RecursionError):
+        value = None
+    return b"".join([field.sort_key_in(value) for field in fields]) + b"\0" + key.encode()
+
+
+def key_at(position: bytes) -> str:
+    """Return the key of the row at this position."""
+    return position.rpartition(b"\0")[2].decode()
+
+
+def plain_field(name: str) -> Field:
+    return Field((name,))
+
+
+def make_query(
+    table: str,
+    where: Mapping[str, Any],
+    *,
+    order_by: str | None = None,
+    start: Any = None,
+    stop: Any = None,
+    reverse: bool = False,
+    after: tuple[str, Any] | None = None,
+    field_of: Callable[[str], Field] = plain_field,
+) -> Query:
+    """Build a request from values in their stored form. `after` is the key and the value of a row."""
+    fields = []
+    prefix = b""
+    for name in sorted(where):
+        fields.append(field_of(name))
+        prefix += _operand(fields[-1], where[name])
+    order = None if order_by is None else field_of(order_by)
+    if order is not None:
+        fields.append(order)
+    low, high = _bounds(order, start, stop)
+    query = parse_query((table, fields, prefix + low, prefix + high, reverse))
+    if after is None:
+        return query
+    key, value = after
+    return query.after(prefix + position_of([order] if order else [], key, pack_value(value)))
+
+
+def parse_query(plain: object) -> Query:
+    """Return the query that a client has sent, or raise BadInput."""
+    match plain:
+        case (str() as table, [*fields], bytes() as low, bytes() as high, bool() as reverse):
+            if not table or SEPARATOR in table:
+                raise BadInput(f"invalid table name {table!r:.80}")
+            if len(fields) > FIELDS_MAX:
+                raise BadInput(f"find and count take at most {FIELDS_MAX} fields, not {len(fields)}")
+            return Query(table, tuple(map(parse_field, fields)), low, high, reverse)
+    raise BadInput("a query is an array of table, fields, low, high and reverse")
+
+
+def parse_field(plain: object) -> Field:
+    """Return the field that a client has sent, or raise BadInput."""
+    match plain:
+        case ([*names], str() as kind, bytes() as default) if {*map(type, names)} == {str}:
+            if len(names) > FIELDS_MAX:
+                raise BadInput(f"a field has at most {FIELDS_MAX} names, not {len(names)}")
+            if kind not in KINDS:
+                raise BadInput(f"unsupported kind {kind!r:.80}", remedy=f"use one of {', '.join(KINDS)}")
+            return Field(tuple(names), kind, default)
+    raise BadInput("a field has a list of names, a kind and a default")
+
+
+def index_name(table: str, fields: Sequence[Field]) -> str:
+    return f"the index on {table} ({', '.join(field.names[0] for field in fields)})"
+
+
+def not_ready(query: Query, rows: int) -> Unavailable:
+    """Return the error of a call whose time ended while the node built its index."""
+    return Unavailable(
+        f"{index_name(query.table, query.fields)} is still being built, and has {rows} rows so far",
+        remedy="the build continues, so try again",
+        detail={"table": query.table, "rows": rows},
+    )
+
+
+def _bounds(order: Field | None, start: object, stop: object) -> tuple[bytes, bytes]:
+    """A bound selects only values of its own type, so that "before today" does not include None."""
+    if start is None and stop is None:
+        return b"", END
+    if order is None:
+        raise BadInput("start and stop bound the order_by field", remedy="pass order_by")
+    low = b"" if start is None else _operand(order, start)
+    high = b"" if stop is None else _operand(order, stop)
+    if low and high and low[0] != high[0]:
+        raise BadInput(f"start and stop of the field {order.names[0]} have different types")
+    return low or high[:1], high or bytes([low[0] + 1])
+
+
+def _operand(field: Field, value: object) -> bytes:
+    encoded = sort_key(field.kind, _as_stored(value))
+    if encoded == INCOMPARABLE:
+        expected = "a bool, a number, a string or bytes" if field.kind == PLAIN else f"a valid {field.kind}"
+        raise BadInput(
+            f"the field {field.names[0]} can't be compared with this {type(value).__name__}",
+            remedy=f"pass {expected}",
+        )
+    return encoded
+
+
+def _as_stored(value: object) -> Any:
+    """A subclass, such as the member of a string enum, is stored as its base type."""
+    return [] if isinstance(value, dict | list | tuple) else unpack_value(pack_value(value))
