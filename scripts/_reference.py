@@ -1,4 +1,4 @@
-"""Generates docs/reference/: commands, configuration, HTTP routes, the Python API, metrics and errors.
+"""Generates docs/reference/: commands, configuration, HTTP routes, metrics, errors and the Python names.
 
 Each part comes from the objects that the product itself uses. `--check` writes nothing, and exits 1 if a page
 differs from the code.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import argparse
 import inspect
+import os
+import pydoc
 import re
 import sys
-import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import Field, fields, is_dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin
 
 import click
 
@@ -32,21 +33,18 @@ from neumann.server.metrics import METRICS, PREFIX
 from neumann.server.routes import Route, routes_of
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs/reference"
-_VALUES = (
-    *("Row", "TypedRow", "Put", "Delete", "Check", "Extend", "Change", "Held", "QueryResult"),
-    *("BackupResult", "Listing", "BackupInfo", "TimelineInfo", "Window", "RestorePoint", "CopyInfo"),
-    *("Verification", "DrillResult", "RestoreResult", "Expiry", "Pin", "DeletedBackup", "CopyResult"),
-    *("Status", "MemberStatus", "ProtectionStatus", "Problem", "RestorableWindow", "StepResult"),
-    "CopyStatus",
-)
-_ALIASES = {
-    "Operation": "one step of a batch",
-    "Params": "SQL parameters: the values for `?` in order, or for `:name`",
-    "SqlValue": "one column of a query's row",
-    "PathLike": "a path, or the location of a repository",
-    "Progress": "a callback that receives the work done and the total work",
-    "Verdict": "the overall state of a cluster",
+_PYTHON_TOPICS = {
+    "Stores": r"opening|embedded|client\.(store|client)$|env|errors",
+    "Rows": None,
+    "Transactions": r"client\.transaction",
+    "Queues": r"client\.(queue|job|work)",
+    "Without asyncio": r"sync\b",
+    "Backups": r"repository|past|backup|restore|changes|wal|progress|client\.(revert|row_change)",
+    "Status": r"format\.status",
 }
+"""The pages of the Python reference. Each has a pattern for its modules, and Rows gets all others."""
+_MAIN_NAMES = ("open", "connect", "Store", "Row", "Table", "Queue", "Repository", "Status")
+_INTERNAL = ("EmbeddedStore.node", "PastState.source", "Verification.intact_backups")
 _COMMON = tuple(field.name for field in fields(Call))
 
 
@@ -267,52 +265,54 @@ def python() -> Iterator[str]:
     yield ""
     yield "Only `neumann`, `neumann.sync`, `neumann.errors` and `neumann.contrib` are public. Import the"
     yield "types on this page from `neumann`; any other module can change in any release."
-    for function in (neumann.open, neumann.connect, neumann.key, neumann.split_key):
-        yield from ("", f"## `neumann.{function.__name__}`", *described(function))
-    for cls in (neumann.Store, neumann.Transaction, neumann.Table, neumann.Repository, neumann.PastState):
-        yield from ("", f"## `{cls.__name__}`", "", inspect.getdoc(cls) or "")
-        for name, method in inspect.getmembers(cls, inspect.isfunction):
-            if not name.startswith("_") and name != "source":
-                yield from ("", f"### `{cls.__name__}.{name}`", *described(method))
-    yield from ("", "## Values and results")
-    for value in (getattr(neumann, name) for name in _VALUES):
-        names = (
-            [f.name for f in fields(value) if f.repr]
-            if is_dataclass(value)
-            else getattr(value, "_fields", ())
-        )
-        properties = [name for name, one in vars(value).items() if isinstance(one, property)]
-        listed = ", ".join(f"`{name}`" for name in (*names, *properties))
-        yield from ("", f"### `{value.__name__}`", "", f"Fields: {listed}.", "")
-        yield from ("```text", inspect.getdoc(value) or "", "```")
-    yield from ("", "## Type aliases", "")
-    yield from table(
-        ("name", "type", "meaning"),
-        ((f"`{name}`", f"`{_spelled(getattr(neumann, name))}`", text) for name, text in _ALIASES.items()),
-    )
+    yield ""
+    yield "Each name links to its docstring. `scripts/docs` renders the docstrings as part of the manual."
+    for title, names in python_topics().items():
+        yield from ("", f"## {title}", "")
+        yield from table(("name", "summary"), map(_python_row, names))
 
 
-def _spelled(alias: Any) -> str:
-    """An alias as it is written, and the protocol of a callback as its signature."""
-    if inspect.isclass(alias):
-        return str(inspect.signature(alias.__call__)).replace("self, ", "")
-    return _unqualified(str(alias))
+def python_topics() -> dict[str, list[str]]:
+    """Return the public names by topic, with the main names of each topic first."""
+    names = [f"neumann.{name}" for name in neumann.__all__ if name != "__version__"]
+    names += ["neumann.sync.open", "neumann.sync.connect", "neumann.sync.Store"]
+    topics: dict[str, list[str]] = {title: [] for title in _PYTHON_TOPICS}
+    for name in sorted(names, key=lambda name: (name.rpartition(".")[2] not in _MAIN_NAMES, name.swapcase())):
+        module = _module_of(name).removeprefix("neumann.")
+        titles = (title for title, pattern in _PYTHON_TOPICS.items() if pattern and re.match(pattern, module))
+        topics[next(titles, "Rows")].append(name)
+    return topics
 
 
-def _unqualified(annotation: str) -> str:
-    """Without the module names, which are not public. `os.PathLike` keeps its own."""
-    return re.sub(r"\b(?!os\.)(?:[a-z_]+\.)+(?=[A-Z])", "", annotation)
+def public_members(cls: type) -> list[str]:
+    """Return the names of the fields, properties and methods that the reference shows for a class."""
+    names = list(getattr(cls, "_fields", ()))
+    if is_dataclass(cls):
+        names += [field.name for field in fields(cls) if field.repr]
+    for name, member in inspect.getmembers(cls):
+        if inspect.isfunction(member) or isinstance(member, property):
+            names.append(name)
+    return [name for name in names if not name.startswith("_") and f"{cls.__name__}.{name}" not in _INTERNAL]
 
 
-def described(function: Any) -> Iterator[str]:
-    """The signature, as the source spells it, and the docstring."""
-    signature = inspect.signature(function)
-    signature = signature.replace(parameters=[p for p in signature.parameters.values() if p.name != "self"])
-    text = re.sub(r"(: |-> )([\"'])(.+?)\2(?=,| =|\)|$)", r"\1\3", str(signature))
-    text = re.sub(r"<function .*? at 0x\w+>", "...", _unqualified(text))
-    prefix = "await " if inspect.iscoroutinefunction(function) else ""
-    wrapped = textwrap.fill(f"{prefix}{function.__name__}{text}", 100, subsequent_indent="    ")
-    yield from ("", "```text", wrapped, "```", "", inspect.getdoc(function) or "")
+def _is_alias(value: object) -> bool:
+    return get_origin(value) is not None
+
+
+def _module_of(name: str) -> str:
+    value = pydoc.locate(name)
+    if not _is_alias(value):
+        return value.__module__
+    short = name.removeprefix("neumann.")
+    return next(f"neumann.{module}" for module, names in neumann._EXPORTS.items() if short in names.split())
+
+
+def _python_row(name: str) -> tuple[str, str]:
+    value = pydoc.locate(name)
+    source = os.path.relpath(inspect.getfile(sys.modules[_module_of(name)]), FOLDER)
+    text = "A type alias." if _is_alias(value) else inspect.getdoc(value) or ""
+    first_sentence = re.split(r"(?<=\.)\s|\n\n", text)[0]
+    return f"[`{name}`]({source})", first_sentence
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import collections.abc
 import contextlib
+import inspect
 import re
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import neumann
+from scripts._reference import public_members
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference/python.md"
 
@@ -35,17 +37,30 @@ assert not hasattr(neumann, "nothing")
     assert done.returncode == 0, done.stderr
 
 
+def public_annotations(value: object) -> list[object]:
+    """Those of a function, or of the public fields, properties and methods of a class."""
+    if isinstance(value, property):
+        return public_annotations(value.fget)
+    if inspect.isfunction(value):
+        return list(value.__annotations__.values())
+    found: list[object] = []
+    if inspect.isclass(value):
+        fields = inspect.get_annotations(value)
+        for name in public_members(value):
+            found += [fields[name]] if name in fields else public_annotations(getattr(value, name))
+    return found
+
+
 def test_every_type_in_the_reference_can_be_imported_from_the_package() -> None:
-    page = REFERENCE.read_text()
-    documented = set(re.findall(r"^(?:#+|\|) `([A-Z]\w+)", page, re.MULTILINE))
-    annotations = re.findall(r"^```text\n((?:await )?\w+\(.*?)```", page, re.MULTILINE | re.DOTALL)
-    for name, listed in re.findall(r"^### `(\w+)`\n\nFields: (.*)", page, re.MULTILINE):
-        value = getattr(neumann, name)
-        for field in re.findall(r"\w+", listed):
-            annotation = value.__annotations__.get(field) or vars(value)[field].fget.__annotations__["return"]
-            annotations.append(getattr(annotation, "__forward_arg__", str(annotation)))
-    named = set(re.findall(r"\b[A-Z][a-z]\w*", " ".join(annotations)))
-    assert {"Held", "PastState", "Operation"} <= documented & named and "CopyInfo" in named
+    documented = set(re.findall(r"^\| \[`neumann\.(\w+)`", REFERENCE.read_text(), re.MULTILINE))
+    annotations = [
+        getattr(annotation, "__forward_arg__", str(annotation))
+        for name in documented
+        for annotation in public_annotations(getattr(neumann, name))
+    ]
+    # A type in Unpack only spells out keyword arguments, so no caller needs its name.
+    named = set(re.findall(r"(?<!Unpack\[)\b[A-Z][a-z]\w*", " ".join(annotations)))
+    assert {"Held", "Job", "Queue", "PastState", "Operation"} <= documented & named and "CopyInfo" in named
     standard = {"None", "True", "False", *dir(typing), *dir(collections.abc), *dir(contextlib)}
     assert (documented | (named - standard)) - set(neumann.__all__) == set()
     assert [name for name in neumann.__all__ if not hasattr(neumann, name)] == []

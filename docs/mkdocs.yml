@@ -1,0 +1,107 @@
+# The manual as a site. scripts/docs builds it from a copy of this file and of the pages, in build/manual.
+site_name: neumann
+site_description: An embedded Raft store for Python, with continuous backup and point-in-time restore
+
+nav:
+  - Introduction: index.md
+  - Tutorial: start.md
+  - Concepts: concepts.md
+  - Python:
+      - First steps: guides/python.md
+      - guides/rows.md
+      - guides/typed-tables.md
+      - guides/transactions.md
+      - guides/queues.md
+      - guides/watches-and-locks.md
+      - guides/sql.md
+  - Applications:
+      - guides/embedding.md
+      - guides/applications.md
+      - guides/frameworks.md
+      - guides/http.md
+  - Backups:
+      - guides/backup-and-restore.md
+      - guides/repositories.md
+      - guides/standard-tools.md
+      - guides/import-and-export.md
+  - Operations:
+      - guides/deploy.md
+      - guides/kubernetes.md
+      - guides/security.md
+      - guides/monitoring.md
+      - guides/upgrade.md
+  - Runbook: runbook.md
+  - Reference:
+      - Python API:
+          - Overview: reference/python.md
+          - reference/python/stores.md
+          - reference/python/rows.md
+          - reference/python/transactions.md
+          - reference/python/queues.md
+          - reference/python/without-asyncio.md
+          - reference/python/backups.md
+          - reference/python/status.md
+      - reference/cli.md
+      - reference/config.md
+      - reference/http.md
+      - reference/metrics.md
+      - reference/errors.md
+      - reference/edge-cases.md
+  - Internals:
+      - internals/architecture.md
+      - internals/raft.md
+      - internals/decisions.md
+      - internals/format.md
+      - internals/testing.md
+      - internals/performance.md
+      - files/CONTRIBUTING.md
+  - Changelog: files/CHANGELOG.md
+
+theme:
+  font: false # web fonts would need internet access
+  features:
+    - content.code.copy
+    - navigation.footer
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: lucide/sun, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: lucide/moon, name: Switch to light mode }
+
+extra_css:
+  - site.css
+extra_javascript:
+  - mermaid/dist/mermaid.tiny.js
+
+markdown_extensions:
+  - tables
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../..]
+          options:
+            docstring_style: google
+            docstring_options: { returns_multiple_items: false, returns_named_value: false }
+            docstring_section_style: list
+            separate_signature: true
+            line_length: 80
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
