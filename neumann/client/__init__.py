@@ -18,8 +18,10 @@ locks.py        locks; lock_queue.py has their waiters, and held.py what their h
 leading.py      runs a function in one instance
 queue.py        job queues; jobs.py has their rows, and delivery.py their workers
 backup.py       backups that a client takes; protection.py waits for the automatic ones
+revert.py       reverts of row_change.py; revert_spool.py keeps their input, and revert_check.py checks it
 
 blocking_*.py   names that a running 0.4.0 imports after an upgrade has replaced its files
+link.py         the former location of rpc/link.py
 """
 
 from __future__ import annotations

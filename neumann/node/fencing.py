@@ -29,7 +29,7 @@ from neumann.format.times import time_text
 from neumann.node.startup import PeerReport
 
 LIMIT_ROUNDS = 10
-"""So many rounds, one a second, a higher timeline waits for the judgment of a lower one."""
+"""How many rounds, of one second each, a newer timeline waits for the decision of an older one."""
 
 BESIDE = "line.beside"
 """The RPC by which the leader of a lower timeline reports that it keeps running, and a follower that it

@@ -362,7 +362,8 @@ def _join(on_disk: DiskState, leading: list[PeerReport]) -> Decision:
     if on_disk.history and chosen.history and on_disk.history.cluster_id != chosen.history.cluster_id:
         return Decision(
             Action.WAIT,
-            f"the data here are of {_name(on_disk.history)}, the peers' of {_name(chosen.history)}",
+            f"this directory belongs to {_name(on_disk.history)},"
+            f" but the peers serve {_name(chosen.history)}",
             "move the data away, or point `peers` at the other cluster",
         )
     lost = _only_here(on_disk, chosen.history) if chosen.history else ""
