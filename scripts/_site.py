@@ -26,8 +26,6 @@ PAGES = BUILD / "docs"
 _LINK = re.compile(r"(?ms)^```.*?^```$|\]\((?!https?:)(?P<target>[^)#\s]+)")
 """The path of a relative link. A code block matches as a whole, so that nothing in it counts as a link."""
 _SOURCE_LINK = re.compile(r"\[`(neumann[\w.]+)`\]\(\S+\.py\)")
-_FENCE_LABEL = re.compile(r"(?m)^(```\w+) .+")
-"""Tests find some code blocks by a label after the language, which the generator cannot parse."""
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -83,13 +81,20 @@ def markdown(source: Path) -> str:
     if source == DOCS / "reference/python.md":
         return _SOURCE_LINK.sub(r"[`\1`][\1]", source.read_text())
     if source.suffix == ".md":
-        return _FENCE_LABEL.sub(r"\1", source.read_text())
+        return from_github_dialect(source.read_text())
     if source.is_dir():
         names = sorted(path.name for path in source.iterdir() if path.name != "__pycache__")
         body = "\n".join(f"- [`{name}`]({source.name}/{name})" for name in names)
     else:
         body = f"```{source.suffix.lstrip('.') or 'text'}\n{source.read_text()}```"
     return f"{_NOT_SEARCHED}# `{source.relative_to(ROOT)}`\n\n{body}\n"
+
+
+def from_github_dialect(text: str) -> str:
+    """Remove what GitHub hides but the generator does not: a code block's label, and the backslash before a
+    pipe in inline code."""
+    text = re.sub(r"(?m)^(```\w+) .+", r"\1", text)
+    return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), text)
 
 
 def add_python_topic(title: str, names: list[str]) -> Path:

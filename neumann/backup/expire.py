@@ -40,11 +40,12 @@ _BATCH = 1000
 class Expiry(NamedTuple):
     """What a run of `expire` did, or would do if it is not `confirmed`. Paths are relative to the repository.
 
-    deleted    marked at least an hour ago, and deleted by this run
-    marked     marked for deletion by this run
-    waiting    marked less than an hour ago
-    held       the reason why nothing may be deleted, or ""
-    since_ns   retention keeps every point in time from this one on; 0 if it keeps everything
+    Attributes:
+        deleted: The paths that were marked at least an hour ago, and that this run deleted.
+        marked: The paths that this run marked for deletion.
+        waiting: The paths that were marked less than an hour ago.
+        held: The reason why nothing may be deleted, or "".
+        since_ns: Retention keeps every point in time from this one on. It is 0 if everything is kept.
     """
 
     confirmed: bool

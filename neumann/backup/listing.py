@@ -43,12 +43,13 @@ _CHECKS_SHOWN = 20
 class BackupInfo(NamedTuple):
     """A backup in a repository. Its `id` and its `name` ("" if it has none) are restore targets.
 
-    time_ns       when the cluster was in this state; 0 if that is unknown
-    rows          the row count, or None if the backup was copied in without its record
-    complete      whether its manifest and all its table files are present
-    problem       why it is incomplete, contradicts the log or failed its last check, or ""
-    verified_ns   when its last check passed; None if that failed or there was none
-    kept_because  why retention keeps it; "" if the next `expire` marks or deletes it
+    Attributes:
+        time_ns: When the cluster was in this state, or 0 if that is unknown.
+        rows: The row count, or None if the backup was copied in without its record.
+        complete: Whether its manifest and all its table files are present.
+        problem: Why it is incomplete, contradicts the log or failed its last check. Otherwise "".
+        verified_ns: When its last check passed, or None if that check failed or there was none.
+        kept_because: Why retention keeps it, or "" if the next `expire` marks or deletes it.
     """
 
     id: str
