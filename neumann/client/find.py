@@ -10,7 +10,7 @@ from neumann.client.arguments import text
 from neumann.client.reads import PAGE_ROWS
 from neumann.client.rows import Row
 from neumann.client.transport import Transport
-from neumann.errors import BadInput, RefusedByState
+from neumann.errors import BadInput, RefusedByState, Unauthorized
 from neumann.format.command import unpack_value
 from neumann.format.find import Field, Query, make_query, not_ready, plain_field
 
@@ -68,19 +68,20 @@ async def _poll(transport: Transport, method: str, query: Query, *params: object
     lifetime = transport.lifetime()
     deadline_s = context.monotonic_s() + context.timeout_s
     since = None
+    wait_s = 0.0  # The first request is not a long poll, so it takes the transport's short path.
     while True:
-        wait_s = max(0.0, min(_POLL_S, context.poll_s, deadline_s - context.monotonic_s()))
         try:
             result = await transport.request(method, (query, *params, since, wait_s), wait_s)
-        except BadInput as error:
-            if "is not a method of this server" not in error.message:
+        except (BadInput, Unauthorized) as error:
+            if "is not a method of this" not in error.message and "an unknown method" not in error.message:
                 raise
             raise RefusedByState(
                 f"the node runs a release without {method}", remedy="upgrade every node to 0.5.0 or later"
             ) from error
         if not isinstance(result, dict):
             return result
-        if context.monotonic_s() >= deadline_s:
+        wait_s = min(_POLL_S, context.poll_s, deadline_s - context.monotonic_s())
+        if wait_s <= 0:
             raise not_ready(query, result["rows"])
         lifetime.check()
         since = result["since"]

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from neumann.client import arguments, leading, locks, protection, reads, transaction, watch, writes
+from neumann.client import arguments, find, leading, locks, protection, reads, transaction, watch, writes
 from neumann.client.arguments import text
 from neumann.client.held import Held
 from neumann.client.lifetime import keeping
@@ -165,6 +165,82 @@ class Store:
         while not scan.is_done:
             for row in await scan.next_page():
                 yield row
+
+    async def find(
+        self,
+        table: str,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: Row | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> AsyncIterator[Row]:
+        """Iterate over the rows whose fields have the given values.
+
+        The first call with these fields builds an index in the node's memory. Each page of up to 1,000 rows
+        is a consistent view.
+
+        Args:
+            table: The name of the table.
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: A value can't be compared, such as a list.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+
+        Example:
+            ```python
+            async for row in db.find("cities", {"country": "DE"}, order_by="population", limit=10):
+                print(row.key, row.value)
+            ```
+        """
+        query = find.build_query(
+            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        pages = find.Find(self.transport, query, limit, stale)
+        while not pages.is_done:
+            for row in await pages.next_page():
+                yield row
+
+    async def count(self, table: str, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
+        """Count the rows whose fields have the given values, with the same index as `find`.
+
+        Args:
+            table: The name of the table.
+            where: The values that top-level fields must equal. Without any, the node reads the whole table.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The number of matching rows.
+
+        Raises:
+            BadInput: A value can't be compared, such as a list.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+
+        Example:
+            ```python
+            waiting = await db.count("orders", {"status": "new"})
+            ```
+        """
+        return await find.count(self.transport, find.build_query(table, where), stale)
 
     async def tables(self, *, stale: bool = False) -> list[str]:
         """List the tables that hold at least one row.

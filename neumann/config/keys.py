@@ -205,6 +205,7 @@ class StoreConfig:
     )
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
     """[limits]: what one client may request. docs/internals/format.md has the largest values."""
@@ -222,6 +223,7 @@ class LimitsConfig:
     )
     query_timeout_s: float = setting(30.0, "seconds after which a query is canceled")
     query_rows_max: int = setting(100_000, "maximum rows in a query result; more is an error")
+    index_bytes_max: int = setting(512 * MIB, "memory for all indexes of `find` and `count`", size=True)
 
 
 @dataclass(frozen=True, slots=True)

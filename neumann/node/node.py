@@ -22,6 +22,7 @@ from neumann.format import command
 from neumann.node import counting, failover, fencing, log_reads, operations, rejoin, status
 from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
+from neumann.node.finding import Finding
 from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
 from neumann.node.life_cycle import LifeCycle
 from neumann.node.log_reads import RestorePoints
@@ -54,6 +55,7 @@ class Node:
         self.counts = SnapshotCounts(host)
         self._restore_points = RestorePoints(host.env)
         self.scans = Scans(host.env, self._reads)
+        self.finding = Finding(self._reads, self.scans)
         self.watching = Watching(self._reads, host.config.limits)
         self.transactions = Transactions(self._reads, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
@@ -179,6 +181,8 @@ class Node:
                 return await self._call_for_transaction(method, params)
             case "scan", _:
                 return await self.scans.respond(params)
+            case "find" | "count", _:
+                return await self.finding.respond(method, params)
             case "watch", _:
                 return await self.watching.respond(params)
             case "query", (

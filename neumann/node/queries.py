@@ -144,6 +144,11 @@ class Scans:
         view = await self._view(stale)
         return list(await self._read(self._io_thread, view.tables))
 
+    async def count_table(self, table: str, stale: bool) -> int:
+        """Return the number of rows in a table. It reads them all."""
+        view = await self._view(stale)
+        return int(await self._read(self._count_thread, partial(view.count, *scan_range(table, "", "", ""))))
+
     async def count(self) -> tuple[int, bytes]:
         """(live rows, content digest) of the current state; counted again only after another entry was
         applied."""

@@ -22,6 +22,7 @@ from neumann.machine.state import apply_special
 from neumann.replica.ages import EntryAges
 from neumann.replica.changes import RecentChanges
 from neumann.replica.context import Context
+from neumann.replica.indexes import Indexes
 from neumann.replica.proposer import Proposer
 from neumann.replica.repair import Repair
 from neumann.replica.responses import Sink, Version, as_version
@@ -64,6 +65,7 @@ class Applier:
         """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
         self.ages = EntryAges()
         self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
+        self.indexes = Indexes(context, repair)
         self.expiring: list[tuple[int, str, int]] = []
         self.rows_since_snapshot = 0
         self.bytes_since_snapshot = 0
@@ -126,6 +128,7 @@ class Applier:
     def stop(self) -> None:
         """Apply nothing more."""
         self._stopped = True
+        self.indexes.stop()
 
     def _run(self) -> None:
         """Apply what is committed, unless a frame waits for a read. The end of that read continues."""
@@ -246,6 +249,8 @@ class Applier:
         memtable.note(frame, skipped, is_written=written is not None)
         self.visible_index = last_index
         self.changes.add(frame, skipped)
+        if self.indexes.by_table:
+            self.indexes.applied(frame, commands, skipped)
         self.ages.note(last_index, self._clock.elapsed_ns())
         entries = last_index - index + 1
         self.unsealed_entries += entries

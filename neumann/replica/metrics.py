@@ -68,6 +68,8 @@ class Metrics:
         self.usage = Usage(0, 0, 0)
         self.snapshot_last_success_ns = 0
         self.divergence = 0
+        self.index_builds = 0
+        self.index_failures = 0
         self.scrub_last_success_ns = 0
         self.corruption: Counter[tuple[str, str]] = Counter()
         self.rejected_peers: dict[str, int] = {}

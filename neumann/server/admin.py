@@ -25,6 +25,7 @@ from neumann.server.access import Access
 from neumann.server.backups import BackupRoutes
 from neumann.server.connections import Connections
 from neumann.server.dispatch import Dispatch
+from neumann.server.find import FindRoutes
 from neumann.server.http import HttpCounters, Response, json_response
 from neumann.server.http_aiohttp import AiohttpHandler
 from neumann.server.http_fast_path import FastPathServer
@@ -104,7 +105,16 @@ class AdminRoutes:
         return json_response(await within(inputs["timeout_s"], self._reload.run()))
 
 
-HANDLERS = (KvRoutes, QueryRoutes, AdminRoutes, OperationRoutes, BackupRoutes, SnapshotRoutes, PageRoutes)
+HANDLERS = (
+    KvRoutes,
+    FindRoutes,
+    QueryRoutes,
+    AdminRoutes,
+    OperationRoutes,
+    BackupRoutes,
+    SnapshotRoutes,
+    PageRoutes,
+)
 """The classes of handlers; together they are everything that is served."""
 _CLOSE_S = 2.0
 _LINE_BYTES_MAX = 4 * 3 * KEY_BYTES_MAX + 4096
@@ -139,7 +149,16 @@ async def serve(
     query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
     admin = AdminRoutes(node, counters, reload)
     backups = BackupRoutes(node)
-    owners = (KvRoutes(node), query, admin, OperationRoutes(node), backups, snapshots, PageRoutes())
+    owners = (
+        KvRoutes(node),
+        FindRoutes(node),
+        query,
+        admin,
+        OperationRoutes(node),
+        backups,
+        snapshots,
+        PageRoutes(),
+    )
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
     routes, limits = Routes(*owners), Connections(config.limits.connections_max)
     dispatch = Dispatch(node, Access() if is_local else reload.access, routes, counters, limits)

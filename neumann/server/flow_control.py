@@ -22,7 +22,17 @@ from neumann.errors import NeumannError
 from neumann.node.node import Node
 from neumann.replica.responses import ReadSink, Version
 
-_LARGE_READS = ("get", "scan", "query", "tables", "log.read", "segment.read", "snapshot.read", "table.read")
+_LARGE_READS = (
+    "get",
+    "scan",
+    "find",
+    "query",
+    "tables",
+    "log.read",
+    "segment.read",
+    "snapshot.read",
+    "table.read",
+)
 """The methods besides `watch` that change nothing and may have a large result."""
 
 _FULL_BYTES = 4 * 1024 * 1024

@@ -154,10 +154,7 @@ class KvRoutes:
             reverse=reverse,
             stale=inputs["stale"],
         )
-        listed = [
-            {"key": key, "value": values.to_json(packed), "revision": revision, "time": time_text(time_ns)}
-            for key, packed, revision, time_ns in rows
-        ]
+        listed = listed_rows(rows)
         return json_response({"rows": listed, "cursor": cursor or None}, headers=self._index_header())
 
     @route(
@@ -243,6 +240,14 @@ class KvRoutes:
         """The index that this node has applied, or `revision` if that is newer: the leader may have
         served the read."""
         return {"X-Neumann-Index": str(max(self._node.applied_index, revision))}
+
+
+def listed_rows(rows: Sequence[tuple[str, bytes, int, int]]) -> list[dict[str, Any]]:
+    """The rows of a page as JSON."""
+    return [
+        {"key": key, "value": values.to_json(packed), "revision": revision, "time": time_text(time_ns)}
+        for key, packed, revision, time_ns in rows
+    ]
 
 
 def _condition_of(request: Request) -> _Condition:

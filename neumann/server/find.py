@@ -1,0 +1,122 @@
+"""POST /find/{table} and POST /count/{table}: rows by the values of their fields, on any node.
+
+    {"where": {"status": "paid"}, "order_by": "at", "kinds": {"at": "datetime"}, "limit": 20}
+    -> {"rows": [{"key", "value", "revision", "time"}], "cursor"}
+
+For the next page, repeat the request with its `cursor`, which is null at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from neumann.errors import BadInput
+from neumann.format import values
+from neumann.format.command import unpack_untrusted
+from neumann.format.find import Field, Query, make_query, not_ready, parse_field
+from neumann.format.sort_keys import PLAIN
+from neumann.node.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady
+from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
+from neumann.node.node import Node
+from neumann.server.http import Response, json_response
+from neumann.server.kv import listed_rows
+from neumann.server.request import Request
+from neumann.server.routes import route
+
+T = TypeVar("T")
+
+
+class _Value(Input):
+    """A value as a row would hold it (format/values.py)."""
+
+    def check(self, value: object) -> Any:
+        packed = values.from_json(value)
+        try:
+            return unpack_untrusted(packed)
+        except (ValueError, TypeError) as error:
+            raise BadInput(f"{self.name} is not a value that a row can hold: {error}") from error
+
+
+class _ByField(_Value):
+    """An object whose keys are the names of fields."""
+
+    def schema(self) -> Schema:
+        return {"type": "object"}
+
+    def check(self, value: object) -> Any:
+        checked = super().check(value)
+        if not isinstance(checked, dict) or not all(type(name) is str for name in checked):
+            raise BadInput(f"{self.name} must be an object whose keys are the names of fields")
+        return checked
+
+
+_COMMON = (
+    _ByField("where"),
+    _ByField("kinds"),
+    Flag("stale"),
+    Seconds("timeout_s", default=10.0, most=WAIT_S_MAX),
+)
+
+
+class FindRoutes:
+    """The handlers."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @route(
+        "POST",
+        "/find/{table:[^/]+}",
+        "read",
+        body=[
+            *_COMMON,
+            Text("order_by"),
+            _Value("start"),
+            _Value("stop"),
+            Flag("reverse"),
+            Integer("limit", default=1000, most=LIMIT_MAX),
+            Text("cursor", takes_null=True),
+        ],
+    )
+    async def post_find(self, request: Request, inputs: Inputs) -> Response:
+        """One page of the rows whose fields equal `where`. `kinds` compares a field as a `decimal`,
+        `datetime` or `uuid`."""
+        order = {name: inputs[name] for name in ("start", "stop", "reverse")}
+        query = _query_of(inputs, order_by=inputs["order_by"] or None, **order)
+        if inputs["cursor"]:
+            query = query.after(_position_of(inputs["cursor"]))
+        page = partial(self._node.finding.page, query, inputs["limit"])
+        rows, cursor = await _when_ready(query, page, inputs)
+        return json_response({"rows": listed_rows(rows), "cursor": cursor.hex() or None})
+
+    @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON)
+    async def post_count(self, request: Request, inputs: Inputs) -> Response:
+        """The number of rows whose fields equal `where`, or of all rows in the table."""
+        query = _query_of(inputs)
+        count = await _when_ready(query, partial(self._node.finding.count, query), inputs)
+        return json_response({"count": count})
+
+
+def _query_of(inputs: Inputs, **order: Any) -> Query:
+    kinds = inputs["kinds"] or {}
+
+    def field_of(name: str) -> Field:
+        return parse_field(Field((name,), kinds.get(name, PLAIN)))
+
+    return make_query(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
+
+
+def _position_of(cursor: str) -> bytes:
+    try:
+        return bytes.fromhex(cursor)
+    except ValueError:
+        raise BadInput("invalid cursor", remedy="pass the cursor of the previous page") from None
+
+
+async def _when_ready(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:
+    try:
+        return await read(Freshness(inputs["stale"], None, inputs["timeout_s"]))
+    except NotReady as progress:
+        raise not_ready(query, progress.rows) from None
