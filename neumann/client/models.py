@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import msgpack
+
 from neumann.client.arguments import call_plain, text
 from neumann.client.rows import Row
+from neumann.client.typed import compare, convert, failures, restore, schema
 from neumann.errors import BadInput, ModelMismatch
+from neumann.format.command import unpack_value
 
 M = TypeVar("M")
-_BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
+_KEEP_TYPE = (
+    "declare the type that it holds, and give the models of a union a Literal field that tells them apart"
+)
+_KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
 
 
 class TypedRow(NamedTuple, Generic[M]):
@@ -28,31 +34,36 @@ class Codec(Generic[M]):
     """Converts the values of one table. It does no I/O, so every kind of typed table can use it."""
 
     def __init__(self, table: str, model: type[M]) -> None:
-        import msgspec  # a program without typed tables starts faster
-
         self.table = text("name", table)
         self._model = model
-        self._msgspec = msgspec
-        if not isinstance(model, type) or not (dataclasses.is_dataclass(model) or _is_pydantic(model)):
-            raise BadInput(f"the model must be a dataclass or a pydantic model, not {model!r:.80}")
+        if not schema.is_model(model):
+            given = model.__name__ if isinstance(model, type) else f"an instance of {type(model).__name__}"
+            raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")
 
     def encode(self, key: str, value: M) -> Any:
-        """The plain map. ModelMismatch unless `decode` accepts it: a dataclass does not check its fields."""
+        """The plain map. ModelMismatch unless `decode` turns it into the same value."""
         if not isinstance(value, self._model):
             raise self._mismatch("the value for", key, f"it is a {type(value).__name__}")
         try:
-            plain = self._msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=_dump)
-            self._convert(plain)
-        except (TypeError, ValueError, NameError, self._msgspec.MsgspecError) as error:
-            raise self._mismatch("the value for", key, error) from error
-        return plain
+            packed = msgpack.packb(convert.dump(value))
+            difference = compare.difference(value, restore.read(self._model, unpack_value(packed)))
+        except Exception as error:
+            cause = failures.describe(self._model, error)
+        else:
+            if difference:
+                raise self._refusal(key, difference)
+            return unpack_value(packed)
+        raise self._mismatch("the value for", key, cause)
 
     def decode(self, key: str, plain: Any) -> M:
         """The instance, or ModelMismatch."""
         try:
-            return self._convert(plain)
-        except (TypeError, ValueError, NameError, self._msgspec.MsgspecError) as error:
-            raise self._mismatch("the row", key, error) from error
+            value: M = restore.read(self._model, plain)
+        except Exception as error:
+            cause = failures.describe(self._model, error)
+        else:
+            return value
+        raise self._mismatch("the row", key, cause)
 
     def row(self, row: Row) -> TypedRow[M]:
         return TypedRow(row.table, row.key, self.decode(row.key, row.value), row.revision, row.time_ns)
@@ -69,33 +80,17 @@ class Codec(Generic[M]):
 
         return update
 
-    def _convert(self, plain: Any) -> M:
-        return self._msgspec.convert(plain, self._model, builtin_types=_BINARY, dec_hook=_load)
+    def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
+        path, put, read = difference
+        subject = f"its field {path}" if path else "it"
+        if put is read:
+            cause = f"{subject} would be read back with another value"
+            return self._mismatch("the value for", key, cause, _KEEP_VALUE)
+        cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
+        remedy = _KEEP_TYPE if path else f"use db.table({self.table!r}, {put.__name__})"
+        return self._mismatch("the value for", key, cause, remedy)
 
-    def _mismatch(self, what: str, key: str, cause: object) -> ModelMismatch:
+    def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
+        """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
         message = f"{what} {self.table}/{key} does not fit {self._model.__name__}: {cause}"
-        return ModelMismatch(message, detail={"table": self.table, "key": key})
-
-
-def _is_pydantic(model: object) -> bool:
-    return hasattr(model, "__pydantic_validator__")
-
-
-def _dump(value: Any) -> Any:
-    """Called for the types that msgspec lacks. Pydantic's JSON mode would store a secret as asterisks."""
-    if not _is_pydantic(value):
-        raise TypeError(f"a {type(value).__name__} can't be stored")
-    import msgspec
-    from pydantic_core import to_jsonable_python
-
-    def other(part: Any) -> Any:
-        return part.get_secret_value() if hasattr(part, "get_secret_value") else to_jsonable_python(part)
-
-    fields = value.model_dump(by_alias=False, round_trip=True)
-    return msgspec.to_builtins(fields, builtin_types=_BINARY, enc_hook=other)
-
-
-def _load(model: Any, plain: Any) -> Any:
-    if not _is_pydantic(model):
-        raise TypeError(f"a {model!r} can't be stored")
-    return model.model_validate(plain, strict=False, by_alias=False, by_name=True)
+        return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})

@@ -1,0 +1,146 @@
+"""Finds where a value that was read differs from the one that was put. `==` cannot tell: it is false for NaN
+and for models with `eq=False`, and a model's own `__eq__` may ignore fields."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, NamedTuple
+
+from neumann.client.typed import schema
+
+_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_PLAIN = _SCALARS | {list, dict}
+_SETS = (set, frozenset)
+_COLLECTIONS = (list, tuple, deque, *_SETS)
+
+
+class Difference(NamedTuple):
+    """It holds no values and no keys of maps, so an error may show it."""
+
+    path: str
+    put: type
+    read: type
+
+
+class _Pair(NamedTuple):
+    path: str
+    put: Any
+    read: Any
+    is_untyped: bool
+
+
+def difference(put: Any, read: Any) -> Difference | None:
+    """A difference that is not harmless, if there is one."""
+    return _search(_Pair("", put, read, is_untyped=False), all_fields=False)
+
+
+def is_changed(held: Any, stored: Any) -> bool:
+    """Whether a hook did more to a stored value than to convert plain values to richer types."""
+    return _search(_Pair("", held, stored, is_untyped=True), all_fields=True) is not None
+
+
+def _search(first: _Pair, all_fields: bool) -> Difference | None:
+    pending = [first]
+    seen = {}  # a hook may link a child to its parent; holding the pairs keeps their ids unique
+    while pending:
+        pair = pending.pop()
+        identity = id(pair.put), id(pair.read), pair.is_untyped
+        if identity in seen:
+            continue
+        seen[identity] = pair
+        inner = _inner_pairs(pair, all_fields)
+        if inner is None:
+            return Difference(pair.path.removeprefix("."), type(pair.put), type(pair.read))
+        pending += inner
+    return None
+
+
+def _inner_pairs(pair: _Pair, all_fields: bool) -> Iterable[_Pair] | None:
+    """The parts that remain to be compared, or None if the two values differ."""
+    path, put, read, is_untyped = pair
+    if isinstance(put, Mapping) and isinstance(read, Mapping):
+        if put.keys() == read.keys():
+            return _items(pair, list(put.values()), [read[key] for key in put])
+        return _items(pair, [*put, *put.values()], [*read, *read.values()])
+    if isinstance(put, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
+        if isinstance(put, _SETS) or isinstance(read, _SETS):
+            return () if _have_same_members(pair, all_fields) else None
+        is_other_class = hasattr(put, "_fields") and hasattr(read, "_fields") and type(put) is not type(read)
+        return None if is_other_class else _items(pair, put, read)
+    if is_untyped and type(put) not in _PLAIN and type(read) in _PLAIN and read is not None:
+        return ()
+    if schema.fields(put.__class__) or schema.is_model(type(put)):
+        return _fields(pair, all_fields) if _class_of(put) is _class_of(read) else None
+    if hasattr(put, "get_secret_value") and hasattr(read, "get_secret_value"):
+        return [_Pair(path, put.get_secret_value(), read.get_secret_value(), is_untyped)]
+    return () if _are_equal(put, read) else None
+
+
+def _items(pair: _Pair, put: Any, read: Any) -> list[_Pair] | None:
+    if len(put) != len(read):
+        return None
+    return [
+        _Pair(f"{pair.path}[...]", one, other, pair.is_untyped)
+        for one, other in zip(put, read, strict=True)
+        if not _is_same_scalar(one, other)
+    ]
+
+
+def _have_same_members(pair: _Pair, all_fields: bool) -> bool:
+    if len(pair.put) != len(pair.read):
+        return False
+    try:
+        lost = set(pair.put).difference(pair.read)
+        gained = set(pair.read).difference(pair.put)
+    except TypeError:  # the items of a list need not be hashable
+        lost = pair.put
+        gained = pair.read
+    return all(
+        any(_search(pair._replace(put=one, read=other), all_fields) is None for other in gained)
+        for one in lost
+    )
+
+
+def _fields(pair: _Pair, all_fields: bool) -> Iterator[_Pair]:
+    for name, field in schema.fields(pair.put.__class__).items():
+        put = getattr(pair.put, name, None)
+        read = getattr(pair.read, name, None)
+        if _is_same_scalar(put, read) or not (field.is_compared or (all_fields and field.is_stored)):
+            continue
+        # A default is not validated, so `home: Path = "/"` holds text until it is read.
+        if put is field.default and type(put) in (str, int, float) and type(read) not in _PLAIN:
+            continue
+        yield _Pair(f"{pair.path}.{name}", put, read, field.is_untyped)
+    if extra := getattr(pair.put, "__pydantic_extra__", None):
+        yield _Pair(pair.path, extra, pair.read.__pydantic_extra__, is_untyped=True)
+
+
+def _class_of(value: Any) -> Any:
+    """Pydantic makes `Box[int]` a subclass of `Box`."""
+    return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+
+
+def _is_same_scalar(put: Any, read: Any) -> bool:
+    return type(put) in _SCALARS and type(put) is type(read) and put == read
+
+
+def _are_equal(put: Any, read: Any) -> bool:
+    if _is_nan(put) or _is_nan(read):
+        return _is_nan(put) and _is_nan(read)
+    if isinstance(put, datetime) and isinstance(read, datetime) and put.tzinfo and read.tzinfo:
+        return not put - read  # in the hour that a zone repeats, `==` is false for all other zones
+    if isinstance(put, Enum) and isinstance(read, Enum) and type(put) is not type(read):
+        return False
+    if put.__class__.__eq__ is object.__eq__ and not isinstance(put, Enum):
+        return type(put) is type(read)  # a custom type without equality
+    equal = put == read
+    return bool(equal.all() if hasattr(equal, "all") else equal)  # arrays compare item by item
+
+
+def _is_nan(value: Any) -> bool:
+    return value.is_nan() if isinstance(value, Decimal) else isinstance(value, float) and math.isnan(value)

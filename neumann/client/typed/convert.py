@@ -1,0 +1,203 @@
+"""Instances to plain values and back. Pydantic converts its own classes, and msgspec all others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Literal, get_args, get_origin
+
+from neumann.client.typed import schema
+
+_BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
+
+
+def dump(value: Any) -> Any:
+    """The plain form of a model's instance."""
+    if schema.traits(value.__class__).has_pydantic_dataclass:
+        value = _dump_dataclasses(value)
+    return _to_builtins(value, _dump_pydantic)
+
+
+def dump_part(value: Any) -> Any:
+    """The plain form of a field's value. Pydantic's JSON mode would store a secret as asterisks."""
+    return _to_builtins(value, _dump_other)
+
+
+def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
+    import msgspec  # a program without typed tables starts faster
+
+    return msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=hook)
+
+
+def _dump_other(value: Any) -> Any:
+    from pydantic_core import to_jsonable_python
+
+    return value.get_secret_value() if hasattr(value, "get_secret_value") else to_jsonable_python(value)
+
+
+def _dump_pydantic(value: Any) -> Any:
+    if not schema.is_pydantic(type(value)):
+        raise TypeError(f"a {type(value).__name__} can't be stored")
+    options = {"by_alias": False, "round_trip": True, "warnings": False}  # a warning would quote the value
+    if schema.is_pydantic_dataclass(type(value)):
+        plain = dump_part(value.__pydantic_serializer__.to_python(value, **options))
+    else:
+        plain = dump_part(value.model_dump(**options))
+    if schema.traits(value.__class__).has_non_init_fields:
+        _add_non_init_fields(value, plain)
+    return plain
+
+
+def _add_non_init_fields(value: Any, plain: Any) -> None:
+    """Pydantic omits the fields of a dataclass that have `init=False` and no default."""
+    if schema.is_model(type(value)) and isinstance(plain, dict):
+        for name, field in schema.fields(value.__class__).items():
+            if name in plain:
+                _add_non_init_fields(getattr(value, name), plain[name])
+            elif field.is_stored and not field.is_init and hasattr(value, name):
+                with suppress(TypeError, ValueError):  # such as a lock; `put` checks that a read recreates it
+                    plain[name] = dump_part(_dump_dataclasses(getattr(value, name)))
+    elif isinstance(value, dict) and isinstance(plain, dict):
+        _add_non_init_fields(list(value.values()), list(plain.values()))
+    elif isinstance(value, list | tuple) and isinstance(plain, list | tuple):
+        for item, dumped in zip(value, plain, strict=False):
+            _add_non_init_fields(item, dumped)
+
+
+def _dump_dataclasses(value: Any) -> Any:
+    """Dump pydantic's dataclasses first, because msgspec would treat them as standard ones."""
+    cls = value.__class__
+    if schema.is_pydantic(cls):
+        return _dump_pydantic(value)
+    if schema.is_model(cls):
+        value = {name: getattr(value, name) for name in schema.fields(cls) if hasattr(value, name)}
+    if isinstance(value, dict):
+        return {key: _dump_dataclasses(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(map(_dump_dataclasses, value))
+    return value
+
+
+def load(model: Any, plain: Any) -> Any:
+    """The instance as the model's library creates it, with validators and `__post_init__`."""
+    if schema.is_pydantic(model):
+        return _load_pydantic(model, plain)
+    if schema.traits(model).has_pydantic_dataclass:
+        plain = _prepare(model, plain, in_pydantic=False)
+    return _convert(plain, model)
+
+
+def load_field(model: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> Any:
+    """The value of one field by its type alone, without the hooks of `model`."""
+    plain = _prepare(field.annotation, plain, in_pydantic)
+    if in_pydantic:
+        return _adapter(model, field).validate_python([plain], strict=False, by_alias=False, by_name=True)[0]
+    return _convert(plain, field.annotation)
+
+
+def _convert(plain: Any, annotation: Any) -> Any:
+    import msgspec
+
+    return msgspec.convert(plain, annotation, builtin_types=_BINARY, dec_hook=_load_pydantic)
+
+
+@lru_cache(schema.CACHED_MAX)
+def _adapter(model: Any, field: schema.Field) -> Any:
+    """It takes a list, because pydantic refuses a `config` for a type that has its own."""
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(list.__class_getitem__(field.annotation), config=schema.config(model))
+
+
+def _load_pydantic(model: Any, plain: Any) -> Any:
+    if not schema.is_pydantic(model):
+        raise TypeError(f"a {model!r} can't be stored")
+    traits = schema.traits(model)
+    if traits.has_aliases or traits.has_non_init_fields:
+        plain = _prepare(model, plain, in_pydantic=True)
+    validate = getattr(model, "model_validate", None) or model.__pydantic_validator__.validate_python
+    return validate(plain, strict=False, by_alias=False, by_name=True)
+
+
+def by_name(model: Any, plain: dict[Any, Any]) -> dict[Any, Any]:
+    """A copy in which absent fields have the values of their aliases. Pydantic would prefer an alias."""
+    named = dict(plain)
+    extra = schema.config(model).get("extra")
+    for name, field in schema.fields(model).items():
+        for path in field.aliases:
+            if name not in named:
+                with suppress(LookupError):
+                    named[name] = _follow(plain, path)
+            if extra == "forbid" or (extra == "allow" and name in named and name not in plain):
+                named.pop(path[0], None)
+    return named
+
+
+def _follow(plain: Any, path: tuple[str | int, ...]) -> Any:
+    for step in path:
+        if not isinstance(plain, dict if isinstance(step, str) else dict | list):
+            raise LookupError(step)
+        plain = plain[step]  # type: ignore[index]
+    return plain
+
+
+def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
+    """Resolve aliases at every depth, and create those of pydantic's dataclasses that msgspec would get."""
+    if not isinstance(plain, dict | list):
+        return plain
+    members = schema.alternatives(annotation)
+    member = members[0] if len(members) == 1 else max(members, key=lambda one: _fit(one, plain))
+    cls: Any = get_origin(member) or member
+    if schema.is_pydantic(cls) and not in_pydantic:
+        return _load_pydantic(cls, plain) if schema.is_pydantic_dataclass(cls) else plain
+    if schema.is_root_model(cls):
+        return _prepare(schema.fields(cls)["root"].annotation, plain, in_pydantic)
+    if isinstance(plain, dict) and schema.is_model(cls):
+        plain = by_name(cls, plain)
+        variables = dict(zip(getattr(cls, "__parameters__", ()), get_args(member), strict=False))
+        for name, field in schema.fields(cls).items():
+            if in_pydantic and not field.is_init:
+                plain.pop(name, None)  # pydantic accepts no value for it, so restore.py sets it
+            elif isinstance(plain.get(name), dict | list):
+                plain[name] = _prepare(_substitute(field.annotation, variables), plain[name], in_pydantic)
+        return plain
+    named = schema.hints(cls) if isinstance(cls, type) and schema.has_named_items(cls) else {}
+    types = [one for one in named.values() or get_args(member) if one is not ...]
+    if not types:
+        return plain
+    if isinstance(plain, dict):
+        return {key: _prepare(named.get(key, types[-1]), item, in_pydantic) for key, item in plain.items()}
+    return [_prepare(types[at % len(types)], item, in_pydantic) for at, item in enumerate(plain)]
+
+
+def _substitute(annotation: Any, variables: dict[Any, Any]) -> Any:
+    """The type of a field in a generic dataclass, such as `Box[User]`."""
+    holder = list.__class_getitem__(annotation)
+    if not variables or not holder.__parameters__:
+        return annotation
+    return get_args(holder[tuple(variables.get(one, Any) for one in holder.__parameters__)])[0]
+
+
+def _fit(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
+    """How many items this member of a union accounts for: with its aliases, and without them."""
+    cls = get_origin(member) or member
+    if schema.is_model(cls) and isinstance(plain, dict):
+        fields = schema.fields(cls)
+        known = {name: item for name, item in by_name(cls, plain).items() if name in fields}
+        if not any(_is_other_tag(fields[name].annotation, item) for name, item in known.items()):
+            return len(known), len(known.keys() & plain.keys())
+    elif cls is Any or (isinstance(cls, type) and _holds(cls, plain)):
+        return len(plain), len(plain)
+    return -1, -1
+
+
+def _holds(cls: type, plain: object) -> bool:
+    if isinstance(plain, dict):
+        return issubclass(cls, Mapping)
+    is_collection = hasattr(cls, "__len__") and not issubclass(cls, Mapping | str | bytes)
+    return is_collection or schema.is_root_model(cls)
+
+
+def _is_other_tag(annotation: Any, plain: Any) -> bool:
+    return get_origin(annotation) is Literal and plain not in dump_part(get_args(annotation))

@@ -1,0 +1,259 @@
+"""A typed row comes back as it was put, or the put is refused."""
+
+import enum
+import itertools
+import math
+import traceback
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, Field, SecretStr
+
+from neumann.client.models import Codec
+from neumann.errors import ModelMismatch
+from neumann.format.command import pack_value, unpack_value
+
+T = TypeVar("T")
+LIBRARIES = ["dataclass", "pydantic dataclass", "pydantic"]
+SERIALS = itertools.count()
+SECRET = "hunter2"
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+Color = enum.Enum("Color", {"RED": "red", "BLUE": "blue"})
+every_library = pytest.mark.parametrize("library", LIBRARIES)
+
+
+def define(library, hook=None, **types):
+    if library == "pydantic":
+        methods = {"model_post_init": lambda self, _: hook(self)} if hook else {}
+        return pydantic.create_model("Model", __base__=type("Base", (BaseModel,), methods), **types)
+    cls = make_dataclass("Model", types.items(), namespace={"__post_init__": hook} if hook else {})
+    return cls if library == "dataclass" else pydantic.dataclasses.dataclass(cls)
+
+
+def read(model, plain):
+    return Codec("rows", model).decode("key", unpack_value(pack_value(plain)))
+
+
+def round_trip(value):
+    return read(type(value), Codec("rows", type(value)).encode("key", value))
+
+
+def number(self):
+    self.serial = next(SERIALS)
+
+
+SCALARS = [
+    (int, st.integers(-(2**63), 2**64 - 1)),
+    (float, st.floats(allow_nan=False)),
+    (bool, st.booleans()),
+    (str, st.text("a1é", max_size=3)),
+    (bytes, st.binary(max_size=3)),
+    (Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    (datetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
+    (date, st.dates()),
+    (UUID, st.uuids()),
+    (Color, st.sampled_from(Color)),
+]
+
+
+@st.composite
+def models(draw, depth=2):
+    """A model, and a strategy for its instances."""
+    types = {"serial": int}
+    values = {"serial": st.just(0)}
+    for name in "abc"[: draw(st.integers(1, 3))]:
+        kind, items = draw(models(depth - 1) if depth and draw(st.booleans()) else st.sampled_from(SCALARS))
+        shapes = [
+            (kind, items),
+            (kind | None, items | st.none()),
+            (list[kind], st.lists(items, max_size=2)),
+            (tuple[bool, kind], st.tuples(st.booleans(), items)),
+            (dict[int, kind], st.dictionaries(st.integers(0, 3), items, max_size=2)),
+        ]
+        types[name], values[name] = shapes[draw(st.integers(0, len(shapes) - 1))]
+    model = define(draw(st.sampled_from(LIBRARIES)), draw(st.sampled_from([None, number])), **types)
+    return model, st.fixed_dictionaries(values).map(lambda fields: model(**fields))
+
+
+@settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.data())
+def test_generated_models_come_back_equal(data):
+    _, instances = data.draw(models())
+    value = data.draw(instances)
+    assert round_trip(value) == value
+
+
+@every_library
+def test_changes_in_place_and_resets_are_undone(library):
+    def start(self):
+        self.events.append("created")
+        self.state = "new"
+
+    value = define(library, start, events=Any, state=str)(events=[], state="")
+    value.state = "paid"
+    assert round_trip(value) == value and value.events == ["created"]
+
+
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+@every_library
+def test_a_generated_id_is_kept_in_a_frozen_dataclass(library, decorate):
+    @decorate(frozen=True, slots=True)
+    class Order:
+        id: int = field(init=False)
+
+        def __post_init__(self):
+            object.__setattr__(self, "id", next(SERIALS))
+
+    value = define(library, order=Order)(order=Order())
+    assert round_trip(value) == value
+
+
+def test_post_init_still_converts_types_and_sets_other_attributes():
+    def convert(self):
+        self.home = Path(self.home)
+        self.name = self.home.name
+
+    assert vars(read(define("dataclass", convert, home=str), {"home": "/a"})) == {
+        "home": Path("/a"),
+        "name": "a",
+    }
+
+
+class Login(BaseModel):
+    email: Annotated[str, AfterValidator(lambda text: text.lower())]
+    password: Annotated[SecretStr, AfterValidator(lambda old: SecretStr(f"#{old.get_secret_value()}"))]
+
+
+def test_validators_normalize_old_rows_but_do_not_hash_again():
+    login = Login(email="ann", password="x")
+    assert round_trip(login) == login == read(Login, {"email": "ANN", "password": "#x"})
+
+
+class Deposit(BaseModel):
+    cents: int = 1
+
+
+class Withdrawal(BaseModel):
+    cents: int = 1
+
+
+class Cheque(Deposit):
+    bank: str = ""
+
+
+@pytest.mark.parametrize(
+    ("library", "kind", "value"),
+    [
+        ("pydantic", Deposit | Withdrawal, Withdrawal()),
+        ("pydantic", dict[str, tuple[Any, Deposit | Withdrawal]], {SECRET: (1, Withdrawal())}),
+        ("pydantic", str | datetime, NOON),
+        ("pydantic dataclass", list[Deposit], [Cheque()]),
+        ("dataclass", Deposit, Cheque()),
+        ("dataclass", float, 2**53 + 1),
+        ("dataclass", set[int], [1, 1]),
+        ("dataclass", Login, Login(email="", password="").model_copy(update={"email": "ANN"})),
+    ],
+)
+def test_a_value_that_would_change_is_refused(library, kind, value):
+    with pytest.raises(ModelMismatch, match="booking") as raised:
+        round_trip(define(library, booking=kind)(booking=value))
+    assert raised.value.remedy and SECRET not in str(raised.value)
+
+
+@dataclass(eq=False)
+class Box(Generic[T]):
+    item: T
+
+
+class Session(BaseModel, extra="allow", use_enum_values=True):
+    color: Color = Color.RED
+    home: Path = "/"
+    cache: int = Field(0, exclude=True)
+    _serial: int = pydantic.PrivateAttr(default_factory=lambda: next(SERIALS))
+
+
+@every_library
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (list[float], (math.nan, 1)),
+        (set[float], {math.nan, 1.0}),
+        (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+        (Any, {UUID(int=1): (NOON, Box(1), {Color.RED})}),
+        (dict, {"at": NOON}),
+        (Box[int], Box(1)),
+        (Session, Session(cache=5, at=NOON)),
+    ],
+)
+def test_harmless_differences_are_accepted(library, kind, value):
+    round_trip(define(library, part=kind)(part=value))
+
+
+class Renamed(BaseModel, extra="forbid"):
+    balance: int = Field(0, validation_alias=AliasChoices("credit", AliasPath("old", 0)))
+    limit: int = Field(0, alias="balance")
+
+
+@pydantic.dataclasses.dataclass
+class RenamedDataclass:
+    balance: int = Field(0, validation_alias=AliasChoices("credit", AliasPath("old", 0)))
+    limit: int = Field(default_factory=int)
+
+
+@every_library
+@pytest.mark.parametrize("model", [Renamed, RenamedDataclass])
+def test_aliases_are_read_and_a_stored_name_wins(library, model):
+    outer = define(library, parts=list[Box[model]] | None)
+    for plain in ({"credit": 7}, {"old": [7]}, {"credit": 1, "balance": 7}):
+        for value in (read(model, plain), read(outer, {"parts": [{"item": plain}]}).parts[0].item):
+            assert (value.balance, value.limit) == (7, 0) and round_trip(value) == value
+
+
+def test_a_union_uses_the_aliases_of_the_stored_member():
+    old = define("pydantic", tag=Literal["old"], credit=int)
+    new = define("pydantic", tag=Literal["new"], balance=(int, Field(0, alias="credit")))
+    outer = define("pydantic", part=old | new)
+    assert read(outer, {"part": {"tag": "new", "credit": 7}}).part.balance == 7
+    assert read(outer, {"part": {"tag": "old", "credit": 7}}).part.credit == 7
+
+
+@every_library
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("kind", "plain", "hook"),
+    [
+        (int, SECRET, None),
+        (Color, SECRET, None),
+        (Literal["a"], SECRET, None),
+        (dict[str, int], {SECRET: SECRET}, None),
+        (Login, {"password": SECRET}, None),
+        (str, SECRET, lambda self: int(self.part)),
+        (str, SECRET, lambda self: {}[self.part]),
+    ],
+)
+def test_no_error_shows_a_value(library, kind, plain, hook):
+    model = define(library, hook, part=kind)
+    with pytest.raises(ModelMismatch, match="lambda" if hook else "part") as raised:
+        read(model, {"part": plain})
+    assert SECRET not in "".join(traceback.format_exception(raised.value))
+    assert raised.value.__context__ is None
+
+
+@every_library
+def test_cycles_and_huge_numbers_are_refused(library):
+    cycle = []
+    cycle.append(cycle)
+    for kind, part in ((Any, cycle), (int, 10**5000), (float, 10**400)):
+        value = define(library, part=kind)(part=1)
+        value.part = part
+        with pytest.raises(ModelMismatch):
+            round_trip(value)
