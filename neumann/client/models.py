@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgpack
 
 from neumann.client.arguments import call_plain, text
+from neumann.client.find import build_query
 from neumann.client.rows import Row
-from neumann.client.typed import compare, convert, failures, restore, schema
+from neumann.client.typed import compare, convert, failures, restore, schema, search
 from neumann.errors import BadInput, ModelMismatch
 from neumann.format.command import unpack_value
+from neumann.format.find import Query
 
 M = TypeVar("M")
 _KEEP_TYPE = (
@@ -28,6 +31,13 @@ class TypedRow(NamedTuple, Generic[M]):
     value: M
     revision: int
     time_ns: int
+
+
+class FoundRow(TypedRow[M]):
+    """A result of `find`. It keeps the stored row for `after`, because a default factory, a validator or the
+    caller can give the instance another value than the one that the node sorted by."""
+
+    stored: Row
 
 
 class Codec(Generic[M]):
@@ -70,6 +80,42 @@ class Codec(Generic[M]):
 
     def optional_row(self, row: Row | None) -> TypedRow[M] | None:
         return None if row is None else self.row(row)
+
+    def found_row(self, row: Row) -> TypedRow[M]:
+        found = FoundRow(*self.row(row))
+        found.stored = row
+        return found
+
+    def query(
+        self,
+        where: Mapping[str, Any] | None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        reverse: bool = False,
+    ) -> Query:
+        """The request of a `find` or a `count` that compares by the model's types."""
+        if isinstance(where, Mapping):
+            where = {name: search.operand(self._model, name, value) for name, value in where.items()}
+        if isinstance(order_by, str):
+            start = search.operand(self._model, order_by, start)
+            stop = search.operand(self._model, order_by, stop)
+        return build_query(
+            self.table,
+            where,
+            order_by=order_by,
+            start=start,
+            stop=stop,
+            reverse=reverse,
+            after=self._stored_row(after) if isinstance(after, TypedRow) else after,
+            field_of=partial(search.field_of, self._model),
+        )
+
+    def _stored_row(self, row: TypedRow[M]) -> Row:
+        stored: Row | None = getattr(row, "stored", None)
+        return stored or Row(row.table, row.key, self.encode(row.key, row.value), row.revision, row.time_ns)
 
     def updater(self, key: str, function: Callable[[M | None], M]) -> Callable[[Any], Any]:
         """The function of an `update`, on plain values."""

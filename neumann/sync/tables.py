@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Generic
 
+from neumann.client.find import Find, count
 from neumann.client.models import Codec, M, TypedRow
+from neumann.sync.transport import finish
 
 
 class SyncTable(Generic[M]):
@@ -163,3 +165,63 @@ class SyncTable(Generic[M]):
             stale=stale,
         )
         return map(self._codec.row, rows)
+
+    def find(
+        self,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        stale: bool = False,
+    ) -> Iterator[TypedRow[M]]:
+        """Iterate over the rows whose fields have these values. Each page is a consistent view.
+
+        Fields compare by the model's types: a `Decimal` by value, a `datetime` by instant, and a missing
+        field as its constant default. The first call for a set of fields builds an index in the node.
+
+        Args:
+            where: The values that top-level fields must equal, by field name.
+            order_by: The field to sort by. Ties, and results without it, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row, in either direction.
+            limit: The maximum number of rows.
+            reverse: Go from the last row to the first.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            ModelMismatch: A matching row does not fit the model.
+            BadInput: The model has no such field, or the field or the value cannot be compared.
+            RefusedByState: The index exceeds the node's memory limit, or the node's release is too old.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = self._codec.query(
+            where, order_by=order_by, start=start, stop=stop, after=after, reverse=reverse
+        )
+        pages = Find(self._store.transport, query, limit, stale)
+        while not pages.is_done:
+            yield from map(self._codec.found_row, finish(pages.next_page()))
+
+    def count(self, where: Mapping[str, Any] | None = None, *, stale: bool = False) -> int:
+        """Count the rows that `find` selects, without checking that they fit the model.
+
+        Args:
+            where: The values that top-level fields must equal, by field name. Without it, all rows count.
+            stale: Accept the node's own state, which may lag behind. Otherwise the read is linearizable.
+
+        Returns:
+            The number of matching rows.
+
+        Raises:
+            BadInput: The model has no such field, or the field or the value cannot be compared.
+            RefusedByState: The index exceeds the node's memory limit, or the node's release is too old.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        return finish(count(self._store.transport, self._codec.query(where), stale))

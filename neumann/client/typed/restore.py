@@ -80,7 +80,7 @@ def _unstable(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
     """The fields that validators change on every run. Other changes normalize or migrate old rows."""
     try:
         again = convert.load(type(value), convert.dump(value))
-    except (TypeError, ValueError):  # the validators reject their own result
+    except Exception:  # the validators reject their own result
         return changed
     return [one for one in changed if is_changed(getattr(value, one.name), getattr(again, one.name))]
 
@@ -88,7 +88,7 @@ def _unstable(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
 def _restore_field(value: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> None:
     try:
         stored = convert.load_field(type(value), field, _copy(plain), in_pydantic)
-    except (TypeError, ValueError, RuntimeError):  # only the model's validator can parse this form
+    except Exception:  # only the model's validator can parse this form
         return
     _restore(stored, plain, in_pydantic)
     if not hasattr(value, field.name) or is_changed(getattr(value, field.name), stored):

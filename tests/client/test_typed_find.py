@@ -1,0 +1,114 @@
+"""A typed `find` returns what a filtered and sorted typed scan returns."""
+
+import enum
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Annotated
+from uuid import UUID
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import neumann.sync
+from neumann.errors import BadInput
+
+Level = enum.IntEnum("Level", "LOW HIGH")
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+NO_ID = UUID(int=0)
+
+
+@dataclass
+class Standard:
+    at: datetime = NOON
+    day: date = date.min
+    total: Decimal = Decimal(9)
+    level: Level = Level.LOW
+    id: UUID = NO_ID
+    weight: float = 1.0
+    note: str | None = None
+
+
+@pydantic.dataclasses.dataclass
+class Validated(Standard):
+    total: Decimal = pydantic.Field(Decimal(9), validation_alias="price")
+
+
+class Model(pydantic.BaseModel):
+    at: pydantic.AwareDatetime = NOON
+    day: date = date.min
+    total: Decimal = pydantic.Field(Decimal(9), validation_alias=pydantic.AliasChoices("price", "total"))
+    level: Level = Level.LOW
+    id: UUID = NO_ID
+    weight: float = 1.0
+    note: str | None = None
+
+
+STORED = {
+    "at": ["2026-01-02T17:00:00+05:00", "2026-01-02T12:00:00.5Z", "2026-01-02T11:00:00-02:00"],
+    "day": ["0999-01-01", "2026-01-02"],
+    "total": ["9.00", "10", "1E+1", 10, "-0.5"],
+    "price": ["9", "11"],
+    "level": [1, 2],
+    "id": [str(UUID(int=10)), str(UUID(int=10)).upper(), UUID(int=11).hex],
+    "weight": [1, -0.0, 0, 2.5],
+    "note": [None, "", "a"],
+}
+ROWS = st.fixed_dictionaries({}, optional={name: st.sampled_from(values) for name, values in STORED.items()})
+SORTABLE = ["at", "day", "total", "level", "id", "weight"]
+
+
+@pytest.fixture(scope="module")
+def db(tmp_path_factory):
+    with neumann.sync.open(tmp_path_factory.mktemp("db")) as store:
+        yield store
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(data=st.data(), model=st.sampled_from([Standard, Validated, Model]), reverse=st.booleans())
+def test_find_and_count_agree_with_a_scan(db, data, model, reverse):
+    db.batch([neumann.Put("rows", key, data.draw(ROWS)) for key in "abcdefgh"])
+    table = db.table("rows", model)
+    rows = list(table.scan())
+
+    def some(name):
+        return getattr(rows[data.draw(st.integers(0, len(rows) - 1))].value, name)
+
+    where = {
+        name: some(name) for name in data.draw(st.lists(st.sampled_from([*SORTABLE, "note"]), max_size=2))
+    }
+    expected = [row for row in rows if all(getattr(row.value, name) == where[name] for name in where)]
+    assert table.count(where) == len(expected)
+
+    order_by = data.draw(st.sampled_from([None, *SORTABLE]))
+    options = {"order_by": order_by, "reverse": reverse}
+    if order_by:
+        expected.sort(key=lambda row: getattr(row.value, order_by))
+        if data.draw(st.booleans()):
+            options["start"] = some(order_by)
+            expected = [row for row in expected if getattr(row.value, order_by) >= options["start"]]
+        if data.draw(st.booleans()):
+            options["stop"] = some(order_by)
+            expected = [row for row in expected if getattr(row.value, order_by) < options["stop"]]
+    if reverse:
+        expected.reverse()
+    page = list(table.find(where, limit=2, **options))
+    assert page == expected[:2]
+    assert not page or list(table.find(where, after=page[-1], **options)) == expected[2:]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        timedelta,
+        Decimal | str,
+        Annotated[datetime, pydantic.PlainSerializer(lambda at: at.timestamp())] | None,
+        Annotated[int, pydantic.Field(exclude=True)],
+        Annotated[int, pydantic.Field(validation_alias=pydantic.AliasPath("old", 0))],
+    ],
+)
+def test_a_field_that_the_node_would_compare_wrongly_is_refused(db, kind):
+    with pytest.raises(BadInput):
+        db.table("rows", pydantic.create_model("Model", part=kind)).count({"part": None})

@@ -1,0 +1,53 @@
+"""`find` and `count` on typed tables."""
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID, uuid4
+
+import pytest
+
+from neumann.errors import BadInput
+from tests.contract import covers
+from tests.contract.test_tables import NOON, Plan
+
+
+@dataclass
+class Order:
+    at: datetime = NOON
+    total: Decimal = Decimal(0)
+    plan: Plan = Plan.FREE
+    id: UUID = field(default_factory=uuid4)
+    tags: list[str] = field(default_factory=list)
+
+
+@covers("Table.find", "Table.count")
+def test_fields_compare_by_the_types_of_the_model(db, name):
+    orders = db.table(name, Order)
+    first = Order(NOON.astimezone(timezone(timedelta(hours=5))), Decimal("10.0"), Plan.PAID)
+    orders.put("a", first)
+    orders.put("b", Order(NOON + timedelta(hours=1), Decimal(9), Plan.PAID))
+    db.put(name, "c", {})
+    assert [row.value for row in orders.find({"total": 10})] == [first]
+    assert [row.key for row in orders.find({"plan": Plan.PAID}, order_by="at", reverse=True)] == ["b", "a"]
+    assert [row.key for row in orders.find(order_by="total", start=0, stop=Decimal(10))] == ["c", "b"]
+    assert [row.key for row in orders.find(order_by="total", after=orders.get("b"))] == ["a"]
+    assert [orders.count(), orders.count({"at": NOON}), orders.count({"plan": "free"})] == [3, 2, 1]
+
+
+def test_paging_follows_the_stored_rows_where_a_factory_fills_the_field(db, name):
+    orders = db.table(name, Order)
+    for key in "abc":
+        db.put(name, key, {})
+    [first] = orders.find(order_by="id", limit=1)
+    assert [row.key for row in orders.find(order_by="id", after=first)] == ["b", "c"]
+
+
+def test_what_cannot_be_compared_is_refused(db, name):
+    orders = db.table(name, Order)
+    for where in ({"unknown": 1}, {"tags": "a"}, {"at": "soon"}, {"plan": "gold"}, {"id": object()}, ["at"]):
+        with pytest.raises(BadInput):
+            orders.count(where)
+    for arguments in ({"order_by": "unknown"}, {"order_by": "tags"}, {"after": "a"}, {"start": NOON}):
+        with pytest.raises(BadInput):
+            list(orders.find(**arguments))
