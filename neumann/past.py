@@ -58,12 +58,12 @@ class PastState:
         self.close()
 
     def close(self) -> None:
-        """Release the files. May be called twice."""
+        """Release the files. A second call has no effect."""
         self._view = None
 
     @_reading()
     def get(self, table: str, key: str) -> Row | None:
-        """The row, or None."""
+        """Return the row, or None if it did not exist at that time."""
         version = self._rows.get(row_key(text("table", table), text("key", key)))
         if version is None or version[0] is None:
             return None
@@ -79,7 +79,16 @@ class PastState:
         limit: int | None = None,
         reverse: bool = False,
     ) -> Iterator[Row]:
-        """Rows in key order. `start` is inclusive and `stop` exclusive, also in reverse."""
+        """Yield the rows of a table in key order.
+
+        Args:
+            table: The name of the table.
+            start: The lowest key to include, also in reverse.
+            stop: The lowest key to exclude, also in reverse.
+            prefix: Yield only the keys that begin with this.
+            limit: The largest number of rows to yield.
+            reverse: Begin with the highest key.
+        """
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
         count = 0
         with _reading():
@@ -94,7 +103,7 @@ class PastState:
 
     @_reading()
     def tables(self) -> list[str]:
-        """The names of the tables that hold a row."""
+        """Return the names of the tables that hold a row."""
         return self._rows.tables()
 
     @_reading()
@@ -106,7 +115,14 @@ class PastState:
         rows_max: int | None = None,
         interrupt: Callable[[], None] = lambda: None,
     ) -> QueryResult:
-        """Run one SELECT. `interrupt` is called regularly, and may raise an error to end the query."""
+        """Run one SELECT.
+
+        Args:
+            sql: The statement.
+            params: The values for `?` in order, or for `:name`.
+            rows_max: Replaces the default of `[limits] query_rows_max`.
+            interrupt: Called regularly. It may raise an error to end the query.
+        """
         rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
         if rows_max < 1:
             raise BadInput(f"rows_max must be at least 1, not {rows_max}")

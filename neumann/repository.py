@@ -69,7 +69,7 @@ class Repository:
         return f"Repository({self.location!r})"
 
     def list(self) -> listing.Listing:
-        """The backups, newest first, and the timelines with their restorable windows."""
+        """List the backups, newest first, and the timelines with their restorable windows."""
         with opened(self.location, self._key_file) as (env, files):
             return listing.list_repository(files, Keep.of(BackupConfig()), env.clock.wall_ns())
 
@@ -80,11 +80,17 @@ class Repository:
         record: bool = True,
         progress: Progress | None = None,
     ) -> verify.Verification:
-        """Check the repository. Problems are in the result; only a check that cannot run raises an error.
+        """Check the repository for missing and corrupt files.
 
-        "quick" reads listings, records and headers. "full" reads every byte, and the rows of the newest
-        backup. "restore" also runs real restores in TMPDIR. The last two record their result, which marks
-        that backup as verified; with read-only access, pass `record=False`.
+        Args:
+            depth: "quick" reads listings, records and headers. "full" reads every byte, and the rows of the
+                newest backup. "restore" also runs real restores in TMPDIR.
+            record: Store the result of a "full" or "restore" check, which marks that backup as verified.
+                Pass False if you have read-only access.
+            progress: Called with the work done and the total work.
+
+        Returns:
+            The problems that were found. Only a check that cannot run raises an error.
         """
         if depth not in verify.DEPTHS:
             raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(verify.DEPTHS)}")
@@ -107,14 +113,29 @@ class Repository:
         again: bool = False,
         progress: Progress | None = None,
     ) -> RestoreResult:
-        """Restore the data directory `path` to exactly one target. `neumann.open(path)` opens the result.
+        """Restore a data directory to a recovery target. `neumann.open(path)` opens the result.
 
-        `until` is "latest" or an aware datetime, `until_name` a restore point or a backup's name or id.
-        `exclusive` stops just before the target. Existing state is moved to aside/. Stop the whole cluster
-        first: only this directory's lock is checked.
+        Stop the whole cluster first, because only the lock of this directory is checked.
 
-        `as_new_cluster` makes an independent copy, such as one for staging. `node_id` defaults to that of the
-        directory. A repeated call changes nothing, unless `again`.
+        Args:
+            path: The data directory. Its existing state is moved to `aside/`.
+            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until_index: The index of the last log entry to include.
+            until_name: The name of a restore point, or the name or id of a backup.
+            exclusive: Stop just before the target.
+            timeline: Find the target on this timeline or its ancestors.
+            dry_run: Check that the target can be reached, and change nothing.
+            as_new_cluster: Create an independent copy, such as one for staging.
+            node_id: The id of the restored node. It defaults to the id that the directory has.
+            again: Repeat a restore that is already done. By default, a repeated call changes nothing.
+            progress: Called with the work done and the total work.
+
+        Raises:
+            BeyondArchive: The target is outside the restorable windows.
+            ArchiveGap: Part of the log before the target is missing.
+            Corrupt: A file that is needed is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+            InUse: A node is running in the directory.
         """
         root = absolute_path(path)
         with opened(self.location, self._key_file) as (env, files):
@@ -152,7 +173,25 @@ class Repository:
         timeline: str = "",
         progress: Progress | None = None,
     ) -> PastState:
-        """The rows at a target of `restore`, read-only. Needs disk space in TMPDIR until it is closed."""
+        """Read the rows as they were at a recovery target, without changing any store.
+
+        Args:
+            until: "latest" or an aware datetime. Pass exactly one of the three targets.
+            until_index: The index of the last log entry to include.
+            until_name: The name of a restore point, or the name or id of a backup.
+            exclusive: Stop just before the target.
+            timeline: Find the target on this timeline or its ancestors.
+            progress: Called with the work done and the total work.
+
+        Returns:
+            A read-only state, which takes disk space in TMPDIR until you close it.
+
+        Raises:
+            BeyondArchive: The target is outside the restorable windows.
+            ArchiveGap: Part of the log before the target is missing.
+            Corrupt: A file that is needed is corrupt.
+            WrongHistory: Two timelines conflict, and `timeline` names neither.
+        """
         from neumann.past import open_planned
 
         with opened(self.location, self._key_file) as (env, files):
@@ -261,10 +300,17 @@ class Repository:
         keep_weekly_days: int | None = None,
         progress: Progress | None = None,
     ) -> expire.Expiry:
-        """Apply the retention policy, or without `confirm` report what that would do.
+        """Apply the retention policy. One run marks files, and a run at least an hour later deletes them.
 
-        One run marks files, and a run at least an hour later deletes them. The limits replace the defaults
-        of `[backup] keep_full_days`, `keep_min` and `keep_weekly_days`.
+        Args:
+            confirm: Mark and delete files. By default, the call only reports what it would do.
+            keep_days: Replaces the default of `[backup] keep_full_days`.
+            keep_min: Replaces the default of `[backup] keep_min`.
+            keep_weekly_days: Replaces the default of `[backup] keep_weekly_days`.
+            progress: Called with the work done and the total work.
+
+        Raises:
+            BadInput: A limit is less than 1.
         """
         limits = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
         for name, value in limits.items():
@@ -277,19 +323,36 @@ class Repository:
             return expire.expire(files, keep, env.clock.wall_ns, confirm=confirm, progress=progress)
 
     def pin(self, backup: str, *, until: datetime | None = None) -> manage.Pin:
-        """Keep the backup with this id or name regardless of its age, forever or `until` a time."""
+        """Keep a backup regardless of its age.
+
+        Args:
+            backup: The id or name of the backup.
+            until: An aware datetime at which the pin ends. By default, it lasts forever.
+        """
         until_ns = None if until is None else parse_time(datetime_text(until))
         with opened(self.location, self._key_file) as (_, files):
             return manage.pin(files, backup, until_ns)
 
     def unpin(self, backup: str) -> None:
-        """Let retention apply to the backup again."""
+        """Let retention apply to a pinned backup again.
+
+        Args:
+            backup: The id or name of the backup.
+        """
         with opened(self.location, self._key_file) as (_, files):
             manage.unpin(files, backup)
 
     def delete(self, backup: str, *, force: bool = False) -> manage.DeletedBackup:
-        """Delete one backup. Unless forced, RefusedByState for a pinned one, the last verified one, and the
-        only base of a restorable window. Shared table files are left to `expire`."""
+        """Delete one backup. Its shared table files are left to `expire`.
+
+        Args:
+            backup: The id or name of the backup.
+            force: Delete the backup even if it is still needed.
+
+        Raises:
+            RefusedByState: The backup is pinned, is the last verified one, or is the only base of a
+                restorable window, and `force` is not set.
+        """
         with opened(self.location, self._key_file) as (env, files):
             return manage.delete(files, backup, env.clock.wall_ns(), force=force)
 
@@ -301,11 +364,14 @@ class Repository:
         target_profile: str = "",
         progress: Progress | None = None,
     ) -> copy.CopyResult:
-        """Copy what `other` lacks, and check every byte on the way. Nothing is deleted there.
+        """Copy what another repository lacks, and check every byte that is copied. Nothing is deleted there.
 
-        A location gets the key of this repository. To convert, pass a `Repository` with another key or none.
-        `backups_only` copies the newest verified backup and the pinned ones, without the log.
-        `target_profile` is the AWS profile for `other`.
+        Args:
+            other: The target. A location gets the encryption key of this repository. To change or remove
+                the encryption, pass a `Repository` with another key or without one.
+            backups_only: Copy the newest verified backup and the pinned ones, without the log.
+            target_profile: The AWS profile for the target.
+            progress: Called with the work done and the total work.
         """
         target = (
             other if isinstance(other, Repository) else Repository(other, encryption_key_file=self._key_file)
