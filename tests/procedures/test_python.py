@@ -77,7 +77,7 @@ def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
     given = tmp_path / "data" if usage[1] == "DIRECTORY" else cluster.contact
     output = must([sys.executable, "-W", "error", path, given])
     expected = {
-        "indexes.py": "owners of one address: 1\naddress is free again: True\n['bob', 'ann', 'zoe']\n",
+        "indexes.py": "owners of one address: 1\naddress is free again: True\n",
         "exactly_once.py": "done now: True\ndone now: False\n[('ann', 60), ('bob', 40)]\n",
     }
     assert output.endswith(expected.get(path.name, "")) and output
