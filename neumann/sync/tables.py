@@ -72,7 +72,7 @@ class SyncTable(Generic[M]):
             The row's new revision.
 
         Raises:
-            ModelMismatch: A value does not fit the model.
+            ModelMismatch: The value does not fit the model, or would be read back changed.
             ConditionFailed: A condition does not hold. Nothing was written.
             TooLarge: The key or the value exceeds its limit.
             Unavailable: The store is closed, or cannot write now. Nothing was written.
@@ -199,7 +199,8 @@ class SyncTable(Generic[M]):
         Raises:
             ModelMismatch: A matching row does not fit the model.
             BadInput: The model has no such field, or the field or the value cannot be compared.
-            RefusedByState: The index exceeds the node's memory limit, or the node's release is too old.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
         query = self._codec.query(
@@ -221,7 +222,8 @@ class SyncTable(Generic[M]):
 
         Raises:
             BadInput: The model has no such field, or the field or the value cannot be compared.
-            RefusedByState: The index exceeds the node's memory limit, or the node's release is too old.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The node runs a release before 0.5.0.
             Unavailable: The store is closed, did not respond in time, or is still building the index.
         """
         return finish(count(self._store.transport, self._codec.query(where), stale))

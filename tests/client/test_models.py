@@ -138,6 +138,16 @@ def test_validators_normalize_old_rows_but_do_not_hash_again():
     assert round_trip(login) == login == read(Login, {"email": "ANN", "password": "#x"})
 
 
+def test_a_validator_of_another_field_does_not_hide_a_reset():
+    class Visit(Login):
+        state: str = ""
+
+        def model_post_init(self, context):
+            self.state = "new"
+
+    assert read(Visit, {"email": "", "password": "", "state": "ended"}).state == "ended"
+
+
 class Deposit(BaseModel):
     cents: int = 1
 

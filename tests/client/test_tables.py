@@ -69,7 +69,7 @@ def test_other_keys_are_not_split(text):
 
 
 def test_both_tables_have_the_parameters_of_the_store():
-    for name in ("get", "get_many", "put", "delete", "update", "scan"):
+    for name in ("get", "get_many", "put", "delete", "update", "scan", "find", "count"):
         store, *tables = (
             [(one.name, one.default) for one in inspect.signature(getattr(cls, name)).parameters.values()]
             for cls in (neumann.Store, neumann.Table, neumann.SyncTable)

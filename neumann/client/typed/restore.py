@@ -55,9 +55,10 @@ def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
         for name, field in schema.fields(cls).items()
         if name in plain and field.is_stored and dumped.get(name, dataclasses.MISSING) != plain[name]
     ]
-    if changed and schema.has_validators(cls) and not dataclasses.is_dataclass(cls):
-        changed = _unstable(value, changed)
+    normalized = _normalized(value, changed)
     for field in changed:
+        if field in normalized:
+            continue
         if schema.has_hooks(cls) and not _is_generic(field):
             _restore_field(value, field, plain[field.name], in_pydantic)
         else:
@@ -76,13 +77,17 @@ def _is_generic(field: schema.Field) -> bool:
     return field.is_untyped and any(isinstance(part, TypeVar) for part in schema.parts(field.annotation))
 
 
-def _unstable(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
-    """The fields that validators change on every run. Other changes normalize or migrate old rows."""
+def _normalized(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
+    """The fields that a second validation leaves alone. Such changes migrate old rows, so they are kept."""
+    cls = type(value)
+    validated = [field for field in changed if schema.has_validator(cls, field)]
+    if not validated or schema.is_pydantic_dataclass(cls):
+        return []
     try:
-        again = convert.load(type(value), convert.dump(value))
+        again = convert.load(cls, convert.dump(value))
     except Exception:  # the validators reject their own result
-        return changed
-    return [one for one in changed if is_changed(getattr(value, one.name), getattr(again, one.name))]
+        return []
+    return [one for one in validated if not is_changed(getattr(value, one.name), getattr(again, one.name))]
 
 
 def _restore_field(value: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> None:

@@ -170,17 +170,17 @@ def models_in(annotation: Any) -> set[Any]:
     return found
 
 
-def has_validators(cls: Any) -> bool:
+def has_validator(cls: Any, field: Field) -> bool:
+    """Whether a validator of this model can change the field."""
     if not is_pydantic(cls):
         return False
     declared = cls.__pydantic_decorators__
-    kinds = (
-        declared.field_validators,
-        declared.model_validators,
-        declared.validators,
-        declared.root_validators,
+    of_fields = [*declared.field_validators.values(), *declared.validators.values()]
+    return (
+        bool(declared.model_validators or declared.root_validators)
+        or any({field.name, "*"} & {*one.info.fields} for one in of_fields)
+        or any(hasattr(one, "func") for one in field.metadata)
     )
-    return any(kinds) or any(hasattr(one, "func") for field in fields(cls).values() for one in field.metadata)
 
 
 @lru_cache(CACHED_MAX)
@@ -189,7 +189,7 @@ def has_hooks(cls: Any) -> bool:
     hooks = ("__post_init__", "__pydantic_post_init__", "__pydantic_custom_init__")
     return (
         any(getattr(cls, name, None) for name in hooks)
-        or has_validators(cls)
+        or any(has_validator(cls, field) for field in fields(cls).values())
         or not all(field.is_init for field in fields(cls).values())
     )
 
