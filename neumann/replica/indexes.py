@@ -61,7 +61,7 @@ class Indexes:
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
         """Note the rows that a frame has written. A frame of other tables costs only a search for bytes."""
-        tables = [table for table in self.by_table if table.encode() in frame.data]
+        tables = [table for table in self.by_table if _may_name(frame, table)]
         if not tables:
             return
         written: Rows = {}
@@ -159,3 +159,9 @@ class Indexes:
             remedy="raise index_bytes_max and restart the node, or use scan",
             detail={"table": index.table, "setting": "index_bytes_max"},
         )
+
+
+def _may_name(frame: Frame, table: str) -> bool:
+    """Every MessagePack encoding of a string has its length right before it, as 0xA0 + n or as n."""
+    name = table.encode()
+    return any(bytes([length % 256]) + name in frame.data for length in (0xA0 + len(name), len(name)))
