@@ -10,6 +10,7 @@ import pytest
 
 from neumann.config import split_address
 from neumann.format import command, rpc
+from neumann.format.find import make_query
 from neumann.replica.responses import FutureSink
 from neumann.server import flow_control
 from neumann.store.store import COLD
@@ -24,6 +25,7 @@ READS = {
     "get": GET,
     "stale get": ("get", ("t", "a", True)),
     "scan": ("scan", ("t", "", "", "a", 1, False, False)),
+    "find": ("find", (make_query("t", {}, order_by="n"), 1, False, None, 30)),
     "query": ("query", ("select zeroblob(1000000)", (), False, None)),
     "watch": ("watch", ("t", "a", 0, 60, "")),
 }

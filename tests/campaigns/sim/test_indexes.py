@@ -1,0 +1,104 @@
+"""The life of an index: its build beside writes, the memory limit, and a snapshot install."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.errors import TooLarge
+from neumann.format.command import PUT, encode_batch, pack_value
+from neumann.format.find import make_query
+from neumann.node.finding import Freshness, NotReady
+from neumann.replica import indexes
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.settings import make_config
+from tests.campaigns.sim.world import World
+
+ROWS = 600
+WAITING = Freshness(False, None, 20.0)
+
+
+def configure(node_id, peers, random, _):
+    """There is memory for one index on ROWS rows and its changes, and the log is dropped early."""
+    config = make_config(node_id, peers, random, False)
+    limits = replace(config.limits, index_bytes_max=160_000)
+    return replace(config, limits=limits, wal=replace(config.wal, retain_entries=0, segment_bytes_max=8192))
+
+
+async def write_all(node, value):
+    packed = pack_value({"a": value, "b": value})
+    await node.write(encode_batch([(PUT, "t", f"{n:04}", None, packed) for n in range(ROWS)]))
+
+
+async def count(node, freshness=WAITING, **where):
+    return await node.finding.count(make_query("t", where), freshness)
+
+
+def on_one_node(scenario):
+    async def script():
+        process, node = (await form(world)).running
+        await process.call(write_all(node, 0))
+        await process.call(scenario(node))
+
+    with World("indexes", node_count=1, configure=configure) as world:
+        world.loop.run(script())
+
+
+def test_callers_share_a_build_and_see_whole_batches():
+    async def read(node):
+        rows, _ = await node.finding.page(make_query("t", {}, order_by="a"), ROWS, WAITING)
+        assert len(rows) == ROWS
+        assert len({packed for _, packed, _, _ in rows}) == 1
+
+    async def scenario(node):
+        with pytest.raises(NotReady):
+            await count(node, Freshness(False, None, 0), a=0)
+        async with asyncio.TaskGroup() as group:
+            for value in range(1, 17):
+                group.create_task(read(node))
+                await write_all(node, value)
+        assert await count(node, a=16) == ROWS
+        assert node.gauges()["index_builds_total"] == 1
+
+    on_one_node(scenario)
+
+
+def test_only_an_unused_index_makes_room():
+    async def scenario(node):
+        assert await count(node, a=0) == ROWS
+        for _ in range(3):
+            with pytest.raises(TooLarge) as caught:
+                await count(node, a=0, b=0)
+            assert caught.value.detail["setting"] == "index_bytes_max"
+            assert await count(node, a=0) == ROWS
+        assert node.gauges()["index_builds_total"] == 2
+        await asyncio.sleep(max(indexes.IN_USE_S, indexes.RETRY_S) + 1)
+        assert await count(node, a=0, b=0) == ROWS
+        assert node.gauges()["indexes"] == {"ready": 1, "building": 0}
+        await asyncio.sleep(indexes.IDLE_S + 2 * indexes.IN_USE_S)
+        assert node.gauges()["index_bytes"] == 0
+
+    on_one_node(scenario)
+
+
+def test_a_snapshot_install_drops_the_indexes():
+    async def script():
+        leading = await form(world)
+        away = next(machine for machine in world.machines if machine is not leading)
+        at_leader, leader = leading.running
+        at_follower, follower = away.running
+        await at_leader.call(write_all(leader, 0))
+        assert await at_follower.call(count(follower, a=0)) == ROWS
+        before = follower.replica
+        world.network.isolate(away.name, (machine.name for machine in world.machines))
+        for value in range(1, 6):
+            await at_leader.call(write_all(leader, value))
+            await at_leader.call(leader.snapshot())
+            await asyncio.sleep(3)
+        world.network.heal()
+        await world.until(lambda: follower.replica not in (None, before), 20, "it installs a snapshot")
+        assert await at_follower.call(count(follower, a=5)) == ROWS
+        assert follower.host.metrics.index_builds == 2
+
+    with World("indexes", configure=configure) as world:
+        world.loop.run(script())

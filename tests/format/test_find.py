@@ -1,0 +1,50 @@
+"""Sort keys compare as their values do, and no stored value makes them raise."""
+
+from datetime import timedelta, timezone
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from neumann.format.command import pack_value
+from neumann.format.find import Field, key_at, make_query, position_of
+from neumann.format.sort_keys import DATETIME, DECIMAL, KINDS, PLAIN, sort_key
+
+NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False)
+ZONES = st.integers(-23, 23).map(lambda hours: timezone(timedelta(hours=hours)))
+
+
+def check_order(kind, values, stored):
+    for one in values:
+        for other in values:
+            assert (sort_key(kind, stored(one)) < sort_key(kind, stored(other))) == (one < other)
+
+
+@given(st.lists(NUMBERS) | st.lists(st.text()) | st.lists(st.binary()))
+@example([2**63, 2**63 + 1, 2.0**63, -(2**62) - 1, -(2**62), 0, -0.0])
+def test_plain_values(values):
+    check_order(PLAIN, values, lambda value: value)
+
+
+@given(st.lists(st.decimals(allow_nan=False), max_size=6))
+def test_decimals(values):
+    check_order(DECIMAL, values, str)
+
+
+@given(st.lists(st.datetimes(timezones=ZONES), max_size=6) | st.lists(st.datetimes(), max_size=6))
+def test_datetimes(values):
+    check_order(DATETIME, values, lambda value: value.isoformat())
+
+
+@given(st.binary() | (st.text() | NUMBERS).map(lambda value: pack_value({"a": value})))
+@example(pack_value({"a": "1e99999999999999999999"}))
+@example(pack_value({"a": "sNaN"}))
+@example(pack_value({"a": "0001-01-01T00:00:00+23:00"}))
+def test_any_row_has_a_position(packed):
+    assert key_at(position_of([Field(("a",), kind) for kind in KINDS], "key", packed)) == "key"
+
+
+def test_the_first_stored_name_wins_and_the_default_comes_last():
+    field = Field(("price", "cost"), DECIMAL).with_default("1.0")
+    query = make_query("t", {"price": "1.00"}, field_of=lambda _: field)
+    values = [{}, {"cost": 1}, {"price": "2", "cost": 1}, {"price": "one"}, None]
+    assert [query.matches("key", pack_value(value)) for value in values] == [True, True, False, False, False]

@@ -1,0 +1,80 @@
+"""`find` and `count` agree with a filtered scan, whatever is stored and written."""
+
+import math
+from random import Random
+
+import pytest
+
+import neumann
+from neumann import Delete, Put
+from neumann.errors import Unavailable
+
+SCALARS = [None, False, True, -1.5, 0, 1, 1.0, 2**63, 2**63 + 1, math.nan, "", "a", "a\0", "é", b"a"]
+
+
+def rank(value):
+    """The documented order, without sort keys."""
+    if value is None:
+        return 1, 0
+    if isinstance(value, list):
+        return 7, 0
+    if isinstance(value, float) and math.isnan(value):
+        return 4, 0
+    return {bool: 2, int: 3, float: 3, str: 5, bytes: 6}[type(value)], value
+
+
+def field(row, name):
+    return rank(row.value[name]) if isinstance(row.value, dict) and name in row.value else (0, 0)
+
+
+def random_write(random):
+    key = str(random.randrange(6000))
+    value = {name: random.choice([*SCALARS, [1]]) for name in random.sample("abc", 2)}
+    return random.choices([Put("t", key, value), Delete("t", key), Put("t", key, 1)], [8, 2, 1])[0]
+
+
+async def check_random_query(db, rows, random):
+    where = {name: random.choice(SCALARS) for name in "ab"[: random.randrange(3)]}
+    rows = [row for row in rows if all(field(row, name) == rank(where[name]) for name in where)]
+    assert await db.count("t", where) == len(rows)
+
+    order_by = random.choice([None, "a", "b"])
+    options = {"order_by": order_by, "reverse": random.random() < 0.5, "limit": random.choice([None, 1, 20])}
+    rows.sort(key=lambda row: (field(row, order_by), row.key), reverse=options["reverse"])
+    if rows and random.random() < 0.5:
+        options["after"], *rows = rows[random.randrange(len(rows)) :]
+    bounds = random.choice([[-2, 0, 1.0, 2**63 + 1], ["", "a", "b"]])
+    for name in random.sample(["start", "stop"], random.randrange(3) if order_by else 0):
+        options[name] = random.choice(bounds)
+        bound = rank(options[name])
+        rows = [row for row in rows if field(row, order_by)[0] == bound[0]]
+        rows = [row for row in rows if (field(row, order_by) < bound) == (name == "stop")]
+    found = [(row.key, row.revision) async for row in db.find("t", where, **options)]
+    assert found == [(row.key, row.revision) for row in rows[: options["limit"]]], (where, options)
+
+
+async def test_generated_writes_and_queries(tmp_path):
+    random = Random(0)
+    async with neumann.open(tmp_path, shared=False, timeout_s=60) as db:
+        for writes in (30, 5, 5000, 1, 500, 50):
+            await db.batch([random_write(random) for _ in range(writes)])
+            if writes == 50:
+                await db.snapshot()
+            rows = [row async for row in db.scan("t")]
+            for _ in range(40):
+                await check_random_query(db, rows, random)
+        await db.delete_all("t")
+        assert [row async for row in db.find("t", order_by="a")] == []
+
+
+async def test_a_timeout_reports_the_progress_of_the_build(tmp_path):
+    async with neumann.open(tmp_path, shared=False, timeout_s=60) as db:
+        await db.batch([Put("t", str(n), {"a": 1}) for n in range(5000)])
+        context = db.transport.context
+        clock = context.monotonic_s
+        context.monotonic_s = iter([0.0, 61.0]).__next__
+        with pytest.raises(Unavailable) as caught:
+            await db.count("t", {"a": 1})
+        context.monotonic_s = clock
+        assert "rows" in caught.value.detail
+        assert await db.count("t", {"a": 1}) == 5000
