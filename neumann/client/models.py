@@ -45,7 +45,7 @@ class Codec(Generic[M]):
 
     def __init__(self, table: str, model: type[M]) -> None:
         self.table = text("name", table)
-        self._model = model
+        self._model: type = model
         if not schema.is_model(model):
             given = model.__name__ if isinstance(model, type) else f"an instance of {type(model).__name__}"
             raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")

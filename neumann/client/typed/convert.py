@@ -107,7 +107,8 @@ def _adapter(model: Any, field: schema.Field) -> Any:
     """It takes a list, because pydantic refuses a `config` for a type that has its own."""
     from pydantic import TypeAdapter
 
-    return TypeAdapter(list.__class_getitem__(field.annotation), config=schema.config(model))
+    holder: Any = list.__class_getitem__(field.annotation)
+    return TypeAdapter(holder, config=schema.config(model))
 
 
 def _load_pydantic(model: Any, plain: Any) -> Any:
@@ -138,7 +139,7 @@ def _follow(plain: Any, path: tuple[str | int, ...]) -> Any:
     for step in path:
         if not isinstance(plain, dict if isinstance(step, str) else dict | list):
             raise LookupError(step)
-        plain = plain[step]  # type: ignore[index]
+        plain = plain[step]
     return plain
 
 

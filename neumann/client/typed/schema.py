@@ -67,7 +67,7 @@ def fields(cls: Any) -> Mapping[str, Field]:
 
 
 def _other_fields(cls: Any) -> Iterator[Field]:
-    if dataclasses.is_dataclass(cls):
+    if is_model(cls):
         types = hints(cls)
         for one in dataclasses.fields(cls):
             annotation = types.get(one.name, _Unresolved)
