@@ -116,7 +116,8 @@ def _load_pydantic(model: Any, plain: Any) -> Any:
         raise TypeError(f"a {model!r} can't be stored")
     traits = schema.traits(model)
     if traits.has_aliases or traits.has_non_init_fields:
-        plain = _prepare(model, plain, in_pydantic=True)
+        is_flat = not (traits.has_nested_models or traits.has_non_init_fields) and isinstance(plain, dict)
+        plain = by_name(model, plain) if is_flat else _prepare(model, plain, in_pydantic=True)
     validate = getattr(model, "model_validate", None) or model.__pydantic_validator__.validate_python
     return validate(plain, strict=False, by_alias=False, by_name=True)
 

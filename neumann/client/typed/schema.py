@@ -31,6 +31,7 @@ class Traits(NamedTuple):
 
     has_aliases: bool
     has_hooks: bool
+    has_nested_models: bool
     has_non_init_fields: bool
     has_pydantic_dataclass: bool
 
@@ -200,6 +201,7 @@ def traits(model: Any) -> Traits:
     return Traits(
         has_aliases=any(field.aliases for cls in models for field in fields(cls).values()),
         has_hooks=any(map(has_hooks, models)),
+        has_nested_models=any(models_in(field.annotation) for field in fields(model).values()),
         has_non_init_fields=any(not field.is_init for cls in models for field in fields(cls).values()),
         has_pydantic_dataclass=any(map(is_pydantic_dataclass, models)),
     )
