@@ -103,10 +103,12 @@ def test_a_follower_whose_configuration_does_not_name_its_leader() -> None:
         await _run(first, lambda node: node.member_remove(later.name))
         await _run(first, lambda node: node.member_remove(away.name))
         await _run(first, lambda node: node.member_add(away.name, away.address))
-        await world.until(lambda: _has_joined(world, away, first), LIMIT_S, "it is a learner")
+        await world.until(lambda: _has_joined(world, away), LIMIT_S, "it is a learner")
         world.crash(away)
         await _run(first, lambda node: node.member_add(later.name, later.address))
-        await world.until(lambda: _has_joined(world, later, first), LIMIT_S, "another, unread of")
+        await world.until(lambda: _has_joined(world, later), LIMIT_S, "another, unread of")
+        # `later` may not have heard of its removal, so its own configuration is not enough.
+        await world.until(lambda: _may_promote(world, first, later), LIMIT_S, "the leader has admitted it")
         # `away` follows at once as a voter. If the promotion came earlier, its outcome was reported as
         # unknown.
         await _run(first, lambda node: node.member_promote(later.name))
@@ -140,15 +142,18 @@ def _follows(world: World, machine: Machine) -> str:
     return member.raft.leader if member is not None else ""
 
 
-def _has_joined(world: World, machine: Machine, leader: Machine) -> bool:
-    """Whether it follows, and knows that it is a member with its present storage. Its configuration must be
-    the leader's, because it may not have heard of its earlier removal yet."""
+def _has_joined(world: World, machine: Machine) -> bool:
+    """Whether it follows, and knows that it is a member with its present storage."""
     member = world.replica(machine)
+    known = member.raft.configuration.member(machine.name) if member is not None else None
+    return member is not None and known is not None and known.storage_id == member.identity.storage_id
+
+
+def _may_promote(world: World, leader: Machine, learner: Machine) -> bool:
     leading = world.replica(leader)
-    if member is None or leading is None or member.raft.configuration != leading.raft.configuration:
-        return False
-    known = member.raft.configuration.member(machine.name)
-    return known is not None and known.storage_id == member.identity.storage_id
+    assert leading is not None
+    is_committed = leading.raft.configuration_index <= leading.raft.commit_index
+    return is_committed and leading.membership.has_caught_up(learner.name)
 
 
 def _is_named(world: World, by: Machine, machine: Machine) -> bool:
@@ -167,7 +172,7 @@ def test_a_follower_that_knows_its_leader_at_an_old_address() -> None:
         first, moved, away = world.machines
         await _run(first, lambda node: node.member_remove(away.name))
         await _run(first, lambda node: node.member_add(away.name, away.address, learner=True))
-        await world.until(lambda: _has_joined(world, away, first), LIMIT_S, "it is a learner")
+        await world.until(lambda: _has_joined(world, away), LIMIT_S, "it is a learner")
         await asyncio.sleep(1.0)
         world.crash(away)
         await _run(first, lambda node: node.member_remove(moved.name))
