@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.format.command import unpack_untrusted
-from neumann.format.find import Field, Query, make_query, not_ready, parse_field
-from neumann.format.sort_keys import PLAIN
+from neumann.format.find import Field, Query, make_query, not_ready
+from neumann.format.sort_keys import KINDS, PLAIN
 from neumann.node.finding import LIMIT_MAX, WAIT_S_MAX, Freshness, NotReady
 from neumann.node.inputs import Flag, Input, Inputs, Integer, Schema, Seconds, Text
 from neumann.node.node import Node
@@ -52,9 +52,29 @@ class _ByField(_Value):
         return checked
 
 
+class _Kinds(_ByField):
+    """The kind of each field that is not compared as it is stored."""
+
+    def check(self, value: object) -> Any:
+        kinds = super().check(value)
+        if not all(isinstance(kind, str) and kind in KINDS for kind in kinds.values()):
+            raise self.refusal(value, f"must be an object with the values {', '.join(KINDS)}")
+        return kinds
+
+
+class _Bound(_Value):
+    """`start` or `stop`."""
+
+    def check(self, value: object) -> Any:
+        bound = super().check(value)
+        if isinstance(bound, dict | list):
+            raise self.refusal(value, "must be a bool, a number, a string or bytes")
+        return bound
+
+
 _COMMON = (
     _ByField("where"),
-    _ByField("kinds"),
+    _Kinds("kinds"),
     Flag("stale"),
     Seconds("timeout_s", default=10.0, most=WAIT_S_MAX),
 )
@@ -73,8 +93,8 @@ class FindRoutes:
         body=[
             *_COMMON,
             Text("order_by"),
-            _Value("start"),
-            _Value("stop"),
+            _Bound("start"),
+            _Bound("stop"),
             Flag("reverse"),
             Integer("limit", default=1000, most=LIMIT_MAX),
             Text("cursor", takes_null=True),
@@ -103,7 +123,7 @@ def _query_of(inputs: Inputs, **order: Any) -> Query:
     kinds = inputs["kinds"] or {}
 
     def field_of(name: str) -> Field:
-        return parse_field(Field((name,), kinds.get(name, PLAIN)))
+        return Field((name,), kinds.get(name, PLAIN))
 
     return make_query(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
 

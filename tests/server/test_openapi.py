@@ -140,7 +140,7 @@ async def test_only_documented_keys_are_accepted(web: Web) -> None:
             continue
         for name in sorted(everywhere):
             reply = await web.request(
-                method, filled(path), {name: {"of": "no type"} if name != "params" else 1}
+                method, filled(path), {name: {"of": "no type"} if name not in ("params", "where") else 1}
             )
             assert reply.status == 400, (path, name)
             expected = f"{name} must be" if name in known else f"unknown key '{name}'"
