@@ -139,7 +139,7 @@ def parse_field(plain: object) -> Field:
                 raise BadInput(f"a field has at most {FIELDS_MAX} names, not {len(names)}")
             if kind not in KINDS:
                 raise BadInput(f"unsupported kind {kind!r:.80}", remedy=f"use one of {', '.join(KINDS)}")
-            return Field(tuple(names), kind, default)
+            return Field(tuple(map(str, names)), kind, default)
     raise BadInput("a field has a list of names, a kind and a default")
 
 

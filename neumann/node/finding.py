@@ -71,11 +71,10 @@ class Finding:
         keys = [key_at(position) for position in positions[:limit]]
         addresses = [row_key(query.table, key) for key in keys]
         versions: list[Any]
-        if view is None and (peeked := replica.store.peek_some(addresses, _PAGE_BYTES)) is not None:
-            versions, _ = peeked
+        if view is None:
+            versions = await _read_current(replica, addresses)
         else:
-            read = partial(get_some, view or replica.store.view(), addresses, _PAGE_BYTES)
-            versions = await replica.applier.indexes.read(read)
+            versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
         rows = [(key, *version) for key, version in zip(keys, versions, strict=False)]
         return rows, positions[len(rows) - 1] if len(positions) > len(rows) else b""
 
@@ -117,6 +116,23 @@ class Finding:
             return rows, b""
         key, packed, _, _ = rows[-1]
         return rows, query.position(key, packed)
+
+
+async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
+    """Read a page of existing rows as they are now. Unlike a view, the live store fills the row cache."""
+    store = replica.store
+    if (peeked := store.peek_some(rows, _PAGE_BYTES)) is not None:
+        versions, _ = peeked
+        return versions
+    view = store.view()
+    applied = replica.applier.applied_index
+
+    def read() -> list[Any]:
+        live = store.get_some(rows, _PAGE_BYTES)
+        is_unchanged = None not in live and all(revision <= applied for _, revision, _ in filter(None, live))
+        return live if is_unchanged else get_some(view, rows, _PAGE_BYTES)
+
+    return await replica.applier.indexes.read(read)
 
 
 def _parse_freshness(params: Sequence[Any]) -> Freshness:

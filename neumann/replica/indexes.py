@@ -89,7 +89,8 @@ class Indexes:
     async def read(self, work: Callable[[], T]) -> T:
         """Read from a view in an I/O thread. A corrupt table file is first repaired, if possible."""
         self._check_running()
-        return await self._repair.read_with_repair(lambda: self._context.io_threads.read.run(work))
+        result: T = await self._repair.read_with_repair(lambda: self._context.io_threads.read.run(work))
+        return result
 
     def enforce_limit(self, grown: Index) -> None:
         """Drop indexes until the rest fit: unused ones first, then builds, and last the one that grew."""

@@ -44,6 +44,18 @@ def on_one_node(scenario):
         world.loop.run(script())
 
 
+def test_a_page_from_disk_has_no_row_that_has_stopped_matching():
+    async def scenario(node):
+        for value in range(20):
+            await node.snapshot()
+            assert await count(node, a=value) == ROWS
+            page = node.finding.page(make_query("t", {"a": value}), ROWS, WAITING)
+            (rows, _), _ = await asyncio.gather(page, write_all(node, value + 1))
+            assert {packed for _, packed, _, _ in rows} <= {pack_value({"a": value, "b": value})}
+
+    on_one_node(scenario)
+
+
 def test_callers_share_a_build_and_see_whole_batches():
     async def read(node):
         rows, _ = await node.finding.page(make_query("t", {}, order_by="a"), ROWS, WAITING)
