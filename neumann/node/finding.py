@@ -70,7 +70,7 @@ class Finding:
         )
         keys = [key_at(position) for position in positions[:limit]]
         addresses = [row_key(query.table, key) for key in keys]
-        versions: list[Any]
+        versions: Sequence[Any]
         if view is None:
             versions = await _read_current(replica, addresses)
         else:
