@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from neumann.client import reads
-from neumann.client.jobs import DUE, LEASES, TAKEN, Claim, DueKey, Job
+from neumann.client.jobs import Claim, Job
 from neumann.client.lease import CLEANUP_S, Lease
 from neumann.client.lifetime import Lifetime
 from neumann.client.redelivery import check_on, new_timer
@@ -20,6 +20,7 @@ from neumann.client.turn import Turn
 from neumann.client.watch import newest_index, read_changes
 from neumann.errors import Compacted, ConditionFailed, QueueTimeout
 from neumann.format.command import pack_value, unpack_value
+from neumann.format.jobs import DUE, LEASES, TAKEN, DueKey
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 

@@ -1,9 +1,9 @@
-"""Jobs, and the rows that hold them (docs/internals/format.md#queues). delivery.py delivers them."""
+"""Jobs as a client sees them. format/jobs.py has the layout of their rows, and delivery.py delivers them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from neumann.client.arguments import seconds, text
 from neumann.client.context import Context
@@ -11,14 +11,10 @@ from neumann.client.lease import Lease
 from neumann.client.rows import Delete, Put
 from neumann.errors import BadInput, LockLost
 from neumann.format.command import EXPIRES_S_MAX, pack_value
+from neumann.format.jobs import DUE, ERROR_BYTES_MAX, TAKEN
 from neumann.format.times import NS_PER_S
-from neumann.format.tuple_keys import key, split_key
+from neumann.format.tuple_keys import key
 
-DUE = "neumann_jobs_due"
-TAKEN = "neumann_jobs_taken"
-LEASES = "neumann_jobs_leases"
-FAILED = "neumann_jobs_failed"
-ERROR_BYTES_MAX = 500
 _LARGE_BYTES = 4096
 """A larger job may be near the limit for values, so its first row reserves the space that later ones need."""
 
@@ -53,19 +49,6 @@ class Claim:
     def removal(self) -> list[Delete]:
         """Return the operations that end this delivery. They fail if it has lost its lease."""
         return [*self.lease.removal(), Delete(TAKEN, self.lease.key), Delete(DUE, self.timer_key)]
-
-
-class DueKey(NamedTuple):
-    """The key of a waiting job, or of the timer of a running one."""
-
-    queue: str
-    time_ns: int
-    job_id: str
-
-    @classmethod
-    def parse(cls, row_key: str) -> DueKey:
-        queue, time_ns, job_id, *_ = split_key(row_key)
-        return cls(queue, time_ns, job_id)
 
 
 def new_job(context: Context, queue: str, value: Any, delay_s: float, job_id: str = "") -> tuple[str, Put]:

@@ -8,16 +8,12 @@ from typing import Any
 
 from neumann.client import arguments, reads, writes
 from neumann.client.delivery import Delivery
-from neumann.client.jobs import (
-    FAILED,
-    Job,
-    new_job,
-    queue_name,
-)
+from neumann.client.jobs import Job, new_job, queue_name
 from neumann.client.rows import Delete, Row
 from neumann.client.transport import Transport
 from neumann.errors import ConditionFailed
 from neumann.format import command
+from neumann.format.jobs import FAILED
 from neumann.format.tuple_keys import key, split_key
 
 

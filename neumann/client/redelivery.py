@@ -6,9 +6,9 @@ from typing import Any
 
 from neumann.client import reads
 from neumann.client.context import Context
-from neumann.client.jobs import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey
 from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
+from neumann.format.jobs import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey, timer_key
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 
@@ -44,4 +44,4 @@ def returned_row(queue: str, job_id: str, taken: dict[str, Any], error: str, fai
 
 def new_timer(context: Context, queue: str, job_id: str, delay_s: float, lease_s: float) -> Put:
     due_ns = context.now_ns() + round(delay_s * NS_PER_S)
-    return Put(DUE, key(queue, due_ns, job_id, "timer"), {"lease_s": lease_s})
+    return Put(DUE, timer_key(queue, due_ns, job_id), {"lease_s": lease_s})

@@ -73,7 +73,7 @@ class Expiring(NamedTuple):
 
 
 def is_internal_table(table: str) -> bool:
-    """Whether the store itself maintains this table, for expiry, locks or jobs (client/jobs.py)."""
+    """Whether the store itself maintains this table, for expiry, locks or jobs (format/jobs.py)."""
     return table in (EXPIRY_TABLE, LOCK_TABLE, LOCK_QUEUE_TABLE) or table.startswith("neumann_jobs_")
 
 

@@ -1,0 +1,37 @@
+"""The tables and keys that hold the jobs of queues (docs/internals/format.md#queues)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from neumann.format.tuple_keys import key, split_key
+
+DUE = "neumann_jobs_due"
+TAKEN = "neumann_jobs_taken"
+LEASES = "neumann_jobs_leases"
+FAILED = "neumann_jobs_failed"
+ERROR_BYTES_MAX = 500
+_TIMER_SUFFIX = key("timer")
+
+
+class DueKey(NamedTuple):
+    """The key of a waiting job, or of the timer of a running one."""
+
+    queue: str
+    time_ns: int
+    job_id: str
+
+    @classmethod
+    def parse(cls, row_key: str) -> DueKey:
+        queue, time_ns, job_id, *_ = split_key(row_key)
+        return cls(queue, time_ns, job_id)
+
+
+def timer_key(queue: str, time_ns: int, job_id: str) -> str:
+    """Return the key of the timer at which a worker checks on a running job."""
+    return key(queue, time_ns, job_id) + _TIMER_SUFFIX
+
+
+def is_timer(row_key: str) -> bool:
+    """Return whether this key of the table `DUE` belongs to a timer, and not to a job."""
+    return row_key.endswith(_TIMER_SUFFIX)
