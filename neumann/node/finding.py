@@ -70,12 +70,14 @@ class Finding:
         )
         keys = [key_at(position) for position in positions[:limit]]
         addresses = [row_key(query.table, key) for key in keys]
-        versions: Sequence[Any]
         if view is None:
             versions = await _read_current(replica, addresses)
         else:
             versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
-        rows = [(key, *version) for key, version in zip(keys, versions, strict=False)]
+        rows = []
+        for key, version in zip(keys, versions, strict=False):
+            assert version is not None, "the index and the rows are of the same state"
+            rows.append((key, *version))
         return rows, positions[len(rows) - 1] if len(positions) > len(rows) else b""
 
     async def count(self, query: Query, freshness: Freshness) -> int:
