@@ -8,7 +8,7 @@ from typing import Any
 
 from neumann.errors import BadInput
 from neumann.node.queries import LocalReads
-from neumann.replica.ranges import RangedCommand, Ranges
+from neumann.replica.ranges import Budget, RangedCommand, Ranges
 from neumann.replica.responses import Version
 
 _ROWS_PER_TURN = 1000
@@ -20,12 +20,13 @@ class Transactions:
     def __init__(self, reads: LocalReads, get: Callable[[str, str, bool], Awaitable[Version | None]]) -> None:
         self._reads = reads
         self._get = get
+        self._budget = Budget()
 
     async def ranged(self, raw: bytes, since: int, spans: Sequence[Any]) -> RangedCommand:
         """The command with its ranges, to be submitted like any write. The leader's proposer decides."""
         command = RangedCommand(raw)
         command.ranges = Ranges(since, spans)
-        await command.ranges.catch_up(self._reads.replica().applier.changes)
+        await command.ranges.catch_up(self._reads.replica().applier.changes, self._budget)
         return command
 
     async def validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
@@ -48,7 +49,6 @@ class Transactions:
                 await asyncio.sleep(0)
         points = Ranges(before, [(table, key, key + "\x01") for table, key, _ in rows])  # read one by one
         for each in (points, ranges):
-            await each.catch_up(changes)
-            if not each.advance(changes):
+            if not await each.catch_up(changes, self._budget):
                 return False
         return self._reads.replica() is replica  # an install replaces the history

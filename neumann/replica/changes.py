@@ -23,6 +23,7 @@ from neumann.format.command import decode_body, split_row_key
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.table import Version
 from neumann.machine.apply import derive_rows
+from neumann.replica.written import AppliedWrites
 
 PAGE_CHANGES = 1000
 _PAGE_BYTES = 1024 * 1024
@@ -87,6 +88,7 @@ class RecentChanges:
         self._last_indexes: list[int] = []
         self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
         self._remembered = 0
+        self._writes: dict[int, AppliedWrites] = {}
         self._waiting: dict[_Waiting, None] = {}
         self._looked_through = begin
         self._looks_soon = False
@@ -157,10 +159,13 @@ class RecentChanges:
             self._last_read = request, self._collect(table, prefix, after)
         return self._last_read[1]
 
-    def frames_after(self, after: int) -> Iterator[tuple[int, dict[str, list[PackedChange]]]]:
-        """The last index and the changes by table of each kept frame that ends after that index."""
+    def writes_after(self, after: int) -> Iterator[tuple[int, AppliedWrites]]:
+        """The last index and the writes of each kept frame that ends after that index."""
         for position in range(bisect_right(self._last_indexes, after), len(self._frames)):
-            yield self._last_indexes[position], self._changes_of(position)
+            last_index = self._last_indexes[position]
+            if last_index not in self._writes:
+                self._writes[last_index] = AppliedWrites(*self._frames[position])
+            yield last_index, self._writes[last_index]
 
     def _collect(self, table: str, prefix: str, after: int) -> Page:
         first = bisect_right(self._last_indexes, after)
@@ -246,6 +251,7 @@ class RecentChanges:
             frame, _ = self._frames[count]
             self._bytes -= bytes_in_memory(frame.header)
             self._forget(frame.header.last_index)
+            self._writes.pop(frame.header.last_index, None)
             count += 1
         if count:
             self.begin = self._last_indexes[count - 1]

@@ -27,6 +27,7 @@ from neumann.replica.context import Context
 from neumann.replica.log_time import LogTime
 from neumann.replica.ranges import RangedCommand, Ranges
 from neumann.replica.responses import FutureSink, Sink
+from neumann.replica.written import ProposedWrites
 
 BACKLOG_HOLDS_PROPOSALS = 12
 """With this many unflushed memtables, no further write is framed."""
@@ -120,7 +121,7 @@ class Proposer:
         try:
             command = command_format.check(raw, self._own)
             if type(raw) is RangedCommand:
-                self._check_ranges(raw.ranges, ())
+                self._check_ranges(raw.ranges, None)
         except NeumannError:
             return None
         frame = self._frame(Kind.DATA, [raw])
@@ -282,6 +283,7 @@ class Proposer:
     def _create_data(self) -> None:
         slices: list[_Slice] = []
         commands: list[Command] = []
+        writes = ProposedWrites(commands)
         entries: list[bytes] = []
         size = self._range_checks = 0
         check, own, queue = command_format.check, self._own, self._queue
@@ -301,14 +303,14 @@ class Proposer:
             try:
                 for raw in raws:
                     if type(raw) is RangedCommand:
-                        self._check_ranges(raw.ranges, commands)
+                        self._check_ranges(raw.ranges, writes)
                     commands.append(check(raw, own))
                 entries += raws
                 slices.append((sink, ids))
                 size += run_bytes
             except NeumannError:
-                del commands[count:]
-                size += self._take_one_by_one(sink, ids, raws, slices, commands, entries)
+                writes.truncate(count)
+                size += self._take_one_by_one(sink, ids, raws, slices, writes, entries)
         if entries:
             frame = self._frame(Kind.DATA, entries)
             now = self._clock.monotonic_ns()
@@ -318,7 +320,7 @@ class Proposer:
             self._outstanding.append(frame.header.last_index)
             self._raft.propose(frame)
 
-    def _check_ranges(self, ranges: Ranges, earlier: Sequence[Command]) -> None:
+    def _check_ranges(self, ranges: Ranges, earlier: ProposedWrites | None) -> None:
         """Raise if an entry after `ranges.since` may write to them: an applied one, one of a pending frame,
         or an `earlier` one of the new frame."""
         self._range_checks += 1
@@ -327,8 +329,8 @@ class Proposer:
         if (
             ranges.since > self._raft.last.index
             or not ranges.advance(self.changes)
-            or any(ranges.are_written_by(frame.commands) for frame in self.pending.values())
-            or ranges.are_written_by(earlier)
+            or any(ranges.are_written_by(frame.writes()) for frame in self.pending.values())
+            or (earlier is not None and ranges.are_written_by(earlier))
         ):
             raise ConditionFailed(f"a range may have changed after index {ranges.since}; nothing was written")
 
@@ -350,7 +352,7 @@ class Proposer:
         ids: Sequence[int],
         raws: Sequence[bytes],
         slices: list[_Slice],
-        commands: list[Command],
+        writes: ProposedWrites,
         entries: list[bytes],
     ) -> int:
         """Frame the valid commands of a run and refuse the invalid ones. Returns the size of the valid
@@ -359,8 +361,8 @@ class Proposer:
         for call_id, raw in zip(ids, raws, strict=True):
             try:
                 if type(raw) is RangedCommand:
-                    self._check_ranges(raw.ranges, commands)
-                commands.append(command_format.check(raw, self._own))
+                    self._check_ranges(raw.ranges, writes)
+                writes.commands.append(command_format.check(raw, self._own))
             except NeumannError as error:
                 self._unanswered_bytes -= _cost((raw,))
                 self._refuse(sink, (call_id,), (raw,), error)
@@ -389,7 +391,7 @@ class Proposer:
 class PendingFrame:
     """An unanswered frame: its requests in the order of its entries. `cost` is that of `_cost`."""
 
-    __slots__ = ("commands", "cost", "created_ns", "slices", "term")
+    __slots__ = ("_writes", "commands", "cost", "created_ns", "slices", "term")
 
     def __init__(
         self, term: int, slices: list[_Slice], commands: list[Command], cost: int, created_ns: int
@@ -399,6 +401,12 @@ class PendingFrame:
         self.slices = slices
         self.commands = commands
         self.created_ns = created_ns
+        self._writes: ProposedWrites | None = None
+
+    def writes(self) -> ProposedWrites:
+        if self._writes is None:
+            self._writes = ProposedWrites(self.commands)
+        return self._writes
 
 
 def _cost(commands: Sequence[bytes]) -> int:

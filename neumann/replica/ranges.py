@@ -1,73 +1,91 @@
-"""The key ranges that a transaction has read, and whether anything was written to them since.
+"""The ranges that a transaction has read, and whether anything was written to them since.
 
 The leader decides that before it frames the commit, so the log holds an ordinary batch. A doubt counts as a
-conflict: missing history, or a write in flight whose conditions may still fail.
+conflict: missing history, or a write in flight whose conditions may still fail. No check uses an index.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from neumann.errors import BadInput
-from neumann.format.command import BATCH, CHECK, Command, row_key, table_end
+from neumann.format.find import parse_query
 from neumann.replica.changes import RecentChanges
+from neumann.replica.written import AppliedWrites, Order, ProposedWrites, address_range
 
-_ENTRIES_PER_TURN = 5000
+_WORK_PER_TURN = 64 * 1024
+"""Work is measured in decoded bytes. This much takes a few milliseconds."""
+_WORK_PER_FRAME = 64
 
 
 class Ranges:
-    """`spans` are (table, start, stop); an empty `stop` is the end of the table. The caller read them at
-    index `since` or later. `since` advances over history that does not touch them."""
+    """Each of the `spans` is (table, start, stop), or the query of a `find`. The caller read them at index
+    `since` or later. `since` advances over history that does not touch them."""
 
     def __init__(self, since: int, spans: Sequence[Any]) -> None:
-        self.since, self.spans = since, spans
-        self._bounds: list[str] = []  # start, end, start, ... of disjoint ranges of row addresses
-        for low, high in sorted(map(_addresses, spans)):
-            if self._bounds and low <= self._bounds[-1]:
-                self._bounds[-1] = max(self._bounds[-1], high)
-            elif low < high:
-                self._bounds += low, high
-        self._tables = {span[0] for span in spans}
+        self.since = since
+        self.spans = spans
+        self._bounds: dict[Order, list[bytes]] = {}
+        for order, low, high in sorted(map(_parse, spans), key=lambda span: span[1]):
+            if low >= high:
+                continue
+            bounds = self._bounds.setdefault(order, [])
+            if bounds and low <= bounds[-1]:
+                bounds[-1] = max(bounds[-1], high)
+            else:
+                bounds += low, high
 
-    def contains(self, table: str, key: str) -> bool:
-        return table in self._tables and bisect_right(self._bounds, row_key(table, key)) % 2 == 1
+    def are_written_by(self, writes: AppliedWrites | ProposedWrites) -> bool:
+        return any(writes.touch(order, bounds) for order, bounds in self._bounds.items())
 
-    def are_written_by(self, commands: Iterable[Command]) -> bool:
-        """Whether one of these valid commands may put or delete a row in the ranges."""
-        return any(
-            op[0] != CHECK and self.contains(op[1], op[2])
-            for command in commands
-            for op in (command[6] if command[0] == BATCH else (command,))
-        )
+    def advance(self, changes: RecentChanges, budget: Budget | None = None) -> bool:
+        """Check the applied entries after `since`, until the budget is spent.
 
-    def advance(self, changes: RecentChanges, entries_max: float = math.inf) -> bool:
-        """Check the applied entries after `since`. False at a conflict, or if some are no longer kept."""
+        Return False at a conflict, or if some entries are no longer kept."""
         if not self._bounds:
             return True
         if self.since < changes.begin:
             return False
-        end = self.since + entries_max
-        for last_index, by_table in changes.frames_after(self.since):
-            for table in self._tables & by_table.keys():
-                if any(
-                    one.revision > self.since and self.contains(table, one.key) for one in by_table[table]
-                ):
-                    return False
+        for last_index, writes in changes.writes_after(self.since):
+            before = writes.decoded_bytes
+            is_written = self.are_written_by(writes)
+            if budget is not None:
+                budget.spend(writes.decoded_bytes - before + _WORK_PER_FRAME + len(self.spans))
+            if is_written:
+                return False
             self.since = last_index
-            if last_index >= end:
+            if budget is not None and budget.is_spent:
                 break
         return True
 
-    async def catch_up(self, changes: RecentChanges) -> None:
-        """Advance in steps, so that the deciding `advance` does not block the event loop for long."""
-        while changes.applied - (before := self.since) > _ENTRIES_PER_TURN:
-            if not self.advance(changes, _ENTRIES_PER_TURN) or self.since == before:
-                return
-            await asyncio.sleep(0)
+    async def catch_up(self, changes: RecentChanges, budget: Budget) -> bool:
+        """`advance` over all applied entries, in steps that do not hold the event loop for long."""
+        while True:
+            while budget.is_spent and self.since < changes.applied:
+                await asyncio.sleep(0)
+            if not self.advance(changes, budget):
+                return False
+            if not budget.is_spent or self.since >= changes.applied:
+                return True
+
+
+class Budget:
+    """The work that all checks of a node together may do before other tasks get to run."""
+
+    def __init__(self) -> None:
+        self._renew()
+
+    def spend(self, work: int) -> None:
+        self._left -= work
+        if self._left <= 0 and not self.is_spent:
+            self.is_spent = True
+            asyncio.get_running_loop().call_soon(self._renew)
+
+    def _renew(self) -> None:
+        self._left: int = _WORK_PER_TURN
+        self.is_spent = False
 
 
 class RangedCommand(bytes):
@@ -77,8 +95,11 @@ class RangedCommand(bytes):
     ranges: Ranges
 
 
-def _addresses(span: object) -> tuple[str, str]:
+def _parse(span: object) -> tuple[Order, bytes, bytes]:
     match span:
         case (str() as table, str() as start, str() as stop):
-            return row_key(table, start), row_key(table, stop) if stop else table_end(table)
-    raise BadInput("a range is an array of three strings: table, start and stop")
+            return None, *address_range(table, start, stop)
+        case (_, _, _, _, _):
+            query = parse_query(span)
+            return (query.table, query.fields), query.low, query.high
+    raise BadInput("a range is an array of table, start and stop, or the query of a find")

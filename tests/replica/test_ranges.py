@@ -2,7 +2,9 @@
 
 from itertools import combinations_with_replacement, product
 
+from neumann.format import command
 from neumann.replica.ranges import Ranges
+from neumann.replica.written import ProposedWrites
 
 TABLES = ("t", "tt")
 BOUNDS = ("", "b", "d", "f")
@@ -11,6 +13,7 @@ ROWS = list(product(TABLES, "abcdefg"))
 
 def test_any_three_spans_cover_the_union_of_their_keys():
     """That includes nested, adjacent, empty, inverted and unbounded spans."""
+    writes = {row: ProposedWrites([command.put(*row, b"", None)]) for row in ROWS}
     for spans in combinations_with_replacement(product(TABLES, BOUNDS, BOUNDS), 3):
         expected = {
             (table, key)
@@ -19,4 +22,4 @@ def test_any_three_spans_cover_the_union_of_their_keys():
             if name == table and start <= key and (not stop or key < stop)
         }
         ranges = Ranges(0, spans)
-        assert {row for row in ROWS if ranges.contains(*row)} == expected, spans
+        assert {row for row in ROWS if ranges.are_written_by(writes[row])} == expected, spans

@@ -9,9 +9,9 @@ import pytest
 
 from neumann import Delete, Put
 from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
-from neumann.replica.changes import RecentChanges
 from neumann.replica.ranges import Ranges
 from neumann.replica.replica import Replica
+from neumann.replica.written import AppliedWrites, ProposedWrites
 from tests.campaigns.sim.checkers.violation import Violation
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.world import World
@@ -29,17 +29,12 @@ def test_seeds_pass_and_repeat():
 
 
 def ignore_writes_in_flight(patch):
-    patch.setattr(Ranges, "are_written_by", lambda self, commands: False)
+    patch.setattr(ProposedWrites, "touch", lambda self, order, bounds: False)
 
 
 def ignore_deletes(patch):
-    frames_after = RecentChanges.frames_after
-
-    def puts_after(self, after):  # only Ranges.advance calls it
-        for index, tables in frames_after(self, after):
-            yield index, {name: [one for one in changes if one.value] for name, changes in tables.items()}
-
-    patch.setattr(RecentChanges, "frames_after", puts_after)
+    decode = AppliedWrites._decode
+    patch.setattr(AppliedWrites, "_decode", lambda self: [(row, put) for row, put in decode(self) if put])
 
 
 def check_too_early(patch):
