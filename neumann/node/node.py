@@ -29,6 +29,7 @@ from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import LocalReads, Queries, ScanPage, Scans
 from neumann.node.rejoin import Departure
 from neumann.node.transactions import Transactions
+from neumann.node.views import Views
 from neumann.node.watching import Watching
 from neumann.query.statement import Params, QueryResult
 from neumann.replica import archiving, reader
@@ -56,6 +57,7 @@ class Node:
         self._restore_points = RestorePoints(host.env)
         self.scans = Scans(host.env, self._reads)
         self.finding = Finding(self._reads, self.scans)
+        self.views = Views(self._reads, self.scans)
         self.watching = Watching(self._reads, host.config.limits)
         self.transactions = Transactions(self._reads, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
@@ -89,7 +91,7 @@ class Node:
         """Stop in order; a leader hands over first. StorageFailed means that the disk failed meanwhile. The
         node has stopped then too, and holds no lock or file any more."""
         self._queries.give_up()
-        parts = (self.counts, self.scans, self._queries, self._tail_thread, self._restore_points)
+        parts = (self.views, self.counts, self.scans, self._queries, self._tail_thread, self._restore_points)
         try:
             await end_all(self.host.stop, *(part.close for part in parts))
         except OSError as error:
@@ -183,6 +185,8 @@ class Node:
                 return await self.scans.respond(params)
             case "find" | "count", _:
                 return await self.finding.respond(method, params)
+            case "view.open" | "view.get" | "view.scan" | "view.find" | "view.close", _:
+                return await self.views.respond(method, params)
             case "watch", _:
                 return await self.watching.respond(params)
             case "query", (

@@ -26,7 +26,7 @@ from neumann.query import statement
 from neumann.query.statement import Params, QueryResult
 from neumann.replica.replica import Replica
 from neumann.replica.responses import Version
-from neumann.store.view import scan_range
+from neumann.store.view import View, scan_range
 
 _T = TypeVar("_T")
 
@@ -112,9 +112,18 @@ class Scans:
         raise BadInput("the params of scan are table, start, stop, prefix, limit, reverse and stale")
 
     async def page(
-        self, table: str, start: str, stop: str, prefix: str, limit: int, reverse: bool, stale: bool
+        self,
+        table: str,
+        start: str,
+        stop: str,
+        prefix: str,
+        limit: int,
+        reverse: bool,
+        stale: bool,
+        view: View | None = None,
     ) -> ScanPage:
-        """`start` is inclusive, `stop` exclusive; both hold for reverse scans too."""
+        """`start` is inclusive, `stop` exclusive; both hold for reverse scans too. A `view` is read
+        instead of the current state."""
         if not table or SEPARATOR in table:
             raise BadInput(f"invalid table name {table!r}")
         if not 0 < limit <= _LIMIT_MAX:
@@ -125,9 +134,9 @@ class Scans:
             await self._reads.barrier()
         await asyncio.sleep(0)  # nothing else may suspend, and a caller in a loop must not starve the node
         store = self._reads.replica().store
-        rows: Any = store.peek_scan(*scan)
+        rows: Any = None if view else store.peek_scan(*scan)
         if rows is None:
-            rows = await self._read(self._io_thread, partial(store.view().scan, *scan))
+            rows = await self.in_thread(partial((view or store.view()).scan, *scan))
         count = min(limit, _fitting(rows))
         key_start = len(table) + len(SEPARATOR)
         page = [
@@ -138,6 +147,10 @@ class Scans:
             boundary, _ = rows[count - 1 if reverse else count]
             _, cursor = split_row_key(boundary)
         return ScanPage(page, cursor)
+
+    async def in_thread(self, work: Callable[[], Any]) -> Any:
+        """Run a short read in the thread of the scans."""
+        return await self._read(self._io_thread, work)
 
     async def tables(self, stale: bool) -> list[str]:
         """Return the names of the tables that have a row. Each costs one seek."""

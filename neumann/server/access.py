@@ -47,6 +47,7 @@ _OPERATIONS = {
 METHODS: Mapping[str, str] = {
     "hello": ANYBODY,
     **dict.fromkeys(("get", "scan", "find", "count", "query", "tables", "watch", "validate"), "read"),
+    **dict.fromkeys(("view.open", "view.get", "view.scan", "view.find", "view.close"), "read"),
     **dict.fromkeys(("write", "write_if"), "write"),
     **dict.fromkeys(("log.describe", "log.read"), "backup"),
     **{method: operation.role for method, operation in _OPERATIONS.items()},

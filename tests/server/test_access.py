@@ -146,7 +146,7 @@ METHOD_ROLES = by_name(
         "metrics": """status, op.status, admin.status, op.members, admin.members, op.cluster_info,
             op.scrub_status, op.snapshot_list, op.restore_points, op.archive_status""",
         "read": """get, scan, find, count, query, tables, watch, validate, op.stats, op.wait_protected,
-            admin.wait_protected""",
+            admin.wait_protected, view.open, view.get, view.scan, view.find, view.close""",
         "write": "write, write_if",
         "backup": """log.describe, log.read, snapshot, op.snapshot, admin.snapshot, op.snapshot_info,
             op.snapshot_content, op.snapshot_read, op.pause, admin.pause, op.resume, admin.resume,
