@@ -3,27 +3,27 @@
 The function reads the live store, and its writes are buffered. They are committed as one batch, in which each
 row that was read is a condition. The leader checks the scanned ranges (replica/ranges.py). Until then the
 reads may contradict each other, so they are also validated before a read-only result or an exception is
-passed on.
+passed on, and now and then during a long run. Only a run on a pinned view (retries.py) needs no validation.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
-from neumann.client import arguments
 from neumann.client.arguments import text
-from neumann.client.held import Held
 from neumann.client.jobs import Claim
 from neumann.client.lifetime import Lifetime
-from neumann.client.reads import NEXT, PAGE_ROWS, read_page, scan_bounds
+from neumann.client.own_writes import TableWrites, Write
+from neumann.client.pinned import PinnedView, ViewLost, is_from_old_node
+from neumann.client.reads import NEXT
 from neumann.client.row_cache import MISS, Version
 from neumann.client.rows import Row, condition, revision_of, row_of
-from neumann.client.transport import Address, Scanned, Transport
+from neumann.client.transport import Address, Range, Scanned, Transport
 from neumann.client.watch import newest_index
-from neumann.client.writes import longest_backoff_s
 from neumann.errors import (
     BadInput,
     ConditionFailed,
@@ -34,20 +34,17 @@ from neumann.errors import (
     Unavailable,
 )
 from neumann.format import command
+from neumann.format.find import Query
 
 T = TypeVar("T")
+_CHECK_AFTER_REPEATS = 1024
+_CHECK_AFTER_S = 1.0
+"""A run is validated after that many repeated gets, or after that time. Each limit then doubles."""
+_FOUND_KEYS_MAX = 10_000
 
 
-class Write(NamedTuple):
-    """A buffered put with its expiry record, or a delete if `packed` is None."""
-
-    packed: bytes | None
-    expiry: command.Operation | None = None
-
-    @property
-    def version(self) -> Version:
-        """The row as the transaction itself reads it."""
-        return None if self.packed is None else (self.packed, 0, 0)
+class Stopped(BaseException):
+    """Ends a run that will be repeated. Like a cancellation, it passes through `except Exception`."""
 
 
 @dataclass
@@ -58,74 +55,77 @@ class Span:
     start: str
     stop: str
 
+    def ranges(self) -> list[Range]:
+        return [(self.table, self.start, self.stop)]
 
-class Attempts:
-    """The attempts of one `transact`."""
 
-    def __init__(self, transport: Transport, held: Held | None, timeout_s: float | None) -> None:
-        if held is not None and not isinstance(held, Held):
-            raise BadInput(f"held must be what a lock's block gets, not {type(held).__name__}")
-        self._transport = transport
-        self._context = transport.context
-        self._lifetime = transport.lifetime()
-        self._held = held
-        self._timeout_s = self._context.timeout_s
-        if timeout_s is not None:
-            self._timeout_s = arguments.seconds("timeout_s", timeout_s)
-        self._begun_s = self._context.monotonic_s()
-        self._deadline_s = self._begun_s + self._timeout_s
-        self._count = 0
+@dataclass
+class Found:
+    """The part of a query that a `find` has iterated over, and the keys that it has returned."""
 
-    def begin(self) -> Attempt:
-        """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
-        self._lifetime.check()
-        self._begun_s = self._context.monotonic_s()
-        self._count += 1
-        attempt = Attempt(self._transport, self._lifetime)
-        if held := self._held:
-            message = f"the lock {held.name!r} was lost; the transaction wrote nothing"
-            lost = LockLost(message, detail={"name": held.name})
-            attempt.fence(command.LOCK_TABLE, held.name, held.number, lost)
-        return attempt
+    query: Query
+    keys: list[str]
 
-    def backoff_s(self) -> float:
-        """Return the pause after a conflict. Raise Unavailable if the time is up."""
-        now_s = self._context.monotonic_s()
-        if now_s >= self._deadline_s:
-            raise Unavailable(
-                f"the transaction still conflicts after {self._timeout_s:g} s; nothing was written",
-                remedy="read fewer rows that others write, or raise timeout_s",
-                detail={"reason": "conflict", "attempts": self._count},
-            )
-        longest_s = longest_backoff_s(self._count, now_s - self._begun_s)
-        return self._context.jitter_s(min(longest_s, self._deadline_s - now_s))
+    @property
+    def table(self) -> str:
+        return self.query.table
+
+    def ranges(self) -> list[Range]:
+        if len(self.keys) > _FOUND_KEYS_MAX:  # This bounds the size of the commit, and the time of its check.
+            return [(self.table, "", "")]
+        return [self.query, *((self.table, key, key + NEXT) for key in self.keys)]
 
 
 class Attempt:
     """What one run of the function has read and written. It ends with its `with` block, or at the commit."""
 
-    def __init__(self, transport: Transport, lifetime: Lifetime) -> None:
+    def __init__(
+        self, transport: Transport, lifetime: Lifetime, view: PinnedView | None, begun_s: float
+    ) -> None:
         self.transport = transport
+        self.view = view
+        self.reads: dict[Address, Version] = {}
         self.writes: dict[Address, Write] = {}
-        self.spans: list[Span] = []
-        self.since: int | None = None
-        self.requests = 0
+        self.spans: list[Span | Found] = []
         self.completed: list[Claim] = []
+        self.has_tried_commit = False
+        self.is_outdated = False
         self._lifetime = lifetime
-        self._reads: dict[Address, Version] = {}
+        self._since = view.index if view else None
+        self._requests = 0
+        self._tables: defaultdict[str, TableWrites] | None = None
         self._fences: dict[tuple[str, str, int], LockLost] = {}
         self._outages: list[Unavailable] = []
+        self._now_s = transport.context.monotonic_s
+        self._begun_s = begun_s
+        self._check_at_s = begun_s + _CHECK_AFTER_S
+        self._repeats = 0
+        self._check_at_repeats = _CHECK_AFTER_REPEATS
+        self._is_stopped = False
         self._has_ended = False
 
     def __enter__(self) -> Attempt:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        """Absorb the exception that has stopped this run. A task group may have wrapped it."""
+        self._has_ended = True
+        if not self._is_stopped:
+            return False
+        if isinstance(error, BaseExceptionGroup):
+            _, others = error.split((Stopped, Exception))
+            return others is None
+        return isinstance(error, Stopped)
+
+    def end(self) -> None:
+        """Refuse further reads and writes."""
         self._has_ended = True
 
     def check_open(self) -> None:
         if self._has_ended:
             raise RefusedByState("this transaction has ended", remedy="use it only inside its function")
+        if self._is_stopped:
+            raise Stopped
         self._lifetime.check()
 
     def fence(self, table: str, key: str, revision: int, lost: LockLost) -> None:
@@ -136,6 +136,16 @@ class Attempt:
     def write(self, table: str, key: str, write: Write) -> None:
         self.check_open()
         self.writes[table, key] = write
+        if self._tables is not None:
+            self._tables[table].add(key, write)
+
+    def writes_to(self, table: str) -> TableWrites:
+        """Return the sorted writes. A transaction that never reads a range does not pay for them."""
+        if self._tables is None:
+            self._tables = defaultdict(TableWrites)
+            for (name, key), write in sorted(self.writes.items()):
+                self._tables[name].add(key, write)
+        return self._tables[table]
 
     async def fetch(self, request: Awaitable[T]) -> T:
         """Await a read. Its Unavailable needs no validation, unlike one that the function raises itself."""
@@ -144,19 +154,37 @@ class Attempt:
         except Unavailable as error:
             self._outages.append(error)
             raise
+        except ViewLost:
+            self._is_stopped = True
+            raise Stopped from None
+
+    async def begin_page(self) -> None:
+        """Call it before each request of a scan or a find."""
+        self.check_open()
+        if self._now_s() >= self._check_at_s:
+            await self._stop_if_invalid()
+        if self._since is None:
+            index = await self.fetch(newest_index(self.transport))
+            self._since = min(index, self._since or index)  # Scans may run concurrently.
+        self._requests += 1
 
     async def get(self, table: str, key: str) -> Row | None:
         table = text("table", table)
         key = text("key", key)
         address = table, key
         self.check_open()
-        if address not in self.writes and address not in self._reads:
-            self.requests += 1
-            version = await self.fetch(self.transport.read(table, key, False))
-            self._reads.setdefault(address, version)  # A concurrent read of this row may have been faster.
+        if self._repeats >= self._check_at_repeats or self._now_s() >= self._check_at_s:
+            await self._stop_if_invalid()
+        if address in self.writes or address in self.reads:
+            self._repeats += 1
+        else:
+            self._requests += 1
+            read = self.view.get(table, key) if self.view else self.transport.read(table, key, False)
+            version = await self.fetch(read)
+            self.reads.setdefault(address, version)  # A concurrent read of this row may have been faster.
             self.check_open()
         own = self.writes.get(address)
-        return row_of(table, key, own.version if own else self._reads[address])
+        return row_of(table, key, own.version if own else self.reads[address])
 
     async def finish(self, error: Exception | None = None) -> bool:
         """Commit, or only validate the reads if the function raised. Return False after a conflict."""
@@ -164,17 +192,39 @@ class Attempt:
         if isinstance(error, OutcomeUnknown) or error in self._outages:  # Neither is retried.
             return True
         self._lifetime.check()
-        if await (self._commit() if self.writes and error is None else self._validate()):
-            return True
+        if self._is_stopped:
+            return False
+        if not self.writes or error is not None:
+            return await self._validate()
+        self.has_tried_commit = True
+        return not self.is_outdated and await self._commit()
+
+    async def check_fences(self, transport: Transport) -> None:
+        """Raise LockLost if a lock or a lease was lost."""
         for (table, key, revision), lost in self._fences.items():
-            if revision_of(await self.transport.read(table, key, False)) != revision:
+            if revision_of(await transport.read(table, key, False)) != revision:
                 raise lost
-        return False
+
+    async def _stop_if_invalid(self) -> None:
+        """Reads that contradict each other may keep the function in a loop, so it cannot be left to end."""
+        self._check_at_repeats = max(self._check_at_repeats, 2 * self._repeats)
+        now_s = self._now_s()
+        self._check_at_s = max(self._check_at_s, now_s + (now_s - self._begun_s))
+        try:
+            if self.view is None and not await self.fetch(self._validate()):
+                self._is_stopped = True
+        except RefusedByState as error:  # A node without `validate` can still commit a run without ranges.
+            if error.detail.get("reason") != "node_too_old":
+                raise
+        self.check_open()
 
     async def _validate(self) -> bool:
-        if self.requests <= 1 and not self._fences:  # One linearizable read is consistent.
+        if self.view is not None:
+            await self.check_fences(self.transport)
             return True
-        rows = [(table, key, revision_of(version)) for (table, key), version in self._reads.items()]
+        if self._requests <= 1 and not self._fences:  # One linearizable read is consistent.
+            return True
+        rows = [(table, key, revision_of(version)) for (table, key), version in self.reads.items()]
         rows += self._fences
         if not self.spans and self._are_current(rows):
             return True
@@ -217,7 +267,7 @@ class Attempt:
         """Return the writes, with a condition for each row that was read and for each fence."""
         conditions = {
             address: condition(version is None, revision_of(version) or None)
-            for address, version in self._reads.items()
+            for address, version in self.reads.items()
         }
         operations: list[command.Operation] = []
         for address, write in self.writes.items():
@@ -230,103 +280,19 @@ class Attempt:
         return operations
 
     def _scanned(self) -> Scanned:
-        return Scanned(self.since or 0, [(span.table, span.start, span.stop) for span in self.spans])
-
-
-class Scan:
-    """One scan of an attempt. Its span grows with each row that the function takes."""
-
-    def __init__(
-        self,
-        attempt: Attempt,
-        table: str,
-        start: str,
-        stop: str,
-        prefix: str,
-        after: str,
-        limit: int | None,
-        reverse: bool,
-    ) -> None:
-        attempt.check_open()
-        self._attempt = attempt
-        self._table = text("table", table)
-        self._reverse = bool(reverse)
-        start, stop = scan_bounds(start, stop, after, reverse)
-        # These two are the bounds of what is left to fetch.
-        self._start = max(start, text("prefix", prefix))
-        self._stop = min(filter(None, (stop, command.prefix_end(prefix))), default="")
-        self._span = Span(self._table, self._start, self._stop)
-        self._is_recorded = False
-        self._own = {key: write for (name, key), write in attempt.writes.items() if name == self._table}
-        self._remaining = arguments.count("limit", limit)
-        self.is_done = self._remaining is not None and self._remaining <= 0
-
-    async def next_page(self) -> Iterator[Row]:
-        attempt = self._attempt
-        attempt.check_open()
-        if attempt.since is None:
-            index = await attempt.fetch(newest_index(attempt.transport))
-            attempt.since = min(index, attempt.since or index)  # Scans may run concurrently.
-        start = self._start
-        stop = self._stop
-        limit = min(PAGE_ROWS, (self._remaining or PAGE_ROWS) + len(self._own))
-        attempt.requests += 1
-        page = await attempt.fetch(
-            read_page(
-                attempt.transport, self._table, start=start, stop=stop, limit=limit, reverse=self._reverse
-            )
-        )
-        end = None
-        if not page.cursor:
-            end = start if self._reverse else stop
-        elif self._reverse:
-            start = self._stop = page.cursor
-        else:
-            stop = self._start = page.cursor
-        versions: dict[str, Version] = {key: version for key, *version in page.rows}
-        for key, write in self._own.items():
-            if start <= key and (not stop or key < stop):
-                versions[key] = write.version
-        return self._rows(versions, end)
-
-    def _rows(self, versions: dict[str, Version], end: str | None) -> Iterator[Row]:
-        """Yield the rows of a page. `end` is the far bound of the scan, if this is its last page."""
-        for key in sorted(versions, reverse=self._reverse):
-            row = row_of(self._table, key, versions[key])
-            if row is None:
-                continue
-            self._cover(key if self._reverse else key + NEXT)
-            yield row
-            if self._remaining is not None:
-                self._remaining -= 1
-                if not self._remaining:
-                    self.is_done = True
-                    return
-        if end is not None:
-            self._cover(end)
-            self.is_done = True
-
-    def _cover(self, bound: str) -> None:
-        self._attempt.check_open()
-        if self._reverse:
-            self._span.start = bound
-        else:
-            self._span.stop = bound
-        if not self._is_recorded:
-            self._is_recorded = True
-            self._attempt.spans.append(self._span)
+        return Scanned(self._since or 0, [each for span in self.spans for each in span.ranges()])
 
 
 @contextmanager
 def _needing_transactions() -> Iterator[None]:
-    """Explain how a node before release 0.4.0 refuses a method. Only its wording tells that case apart."""
+    """Explain the refusal of an old node. Scans need release 0.4.0, and `find` needs 0.5.0."""
     try:
         yield
     except (BadInput, Forbidden) as error:
-        if "is not a method of this server" not in error.message and "an unknown method" not in error.message:
+        if not is_from_old_node(error):
             raise
         raise RefusedByState(
             "a node is too old for this transaction; nothing was written",
-            remedy="upgrade every node to release 0.4.0 or later",
+            remedy="upgrade every node to release 0.5.0 or later",
             detail={"reason": "node_too_old"},
         ) from error

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from neumann.client.background import Background
+from neumann.client.row_turns import RowTurns
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.interfaces import Entropy
 from neumann.format.times import NS_PER_S
@@ -32,6 +33,7 @@ class Context:
         self.monotonic_s: Callable[[], float] = monotonic_s
         self.wall_ns: Callable[[], int] = RealClock.wall_ns
         self.background = Background()
+        self.row_turns = RowTurns()
         self.starting_watches: list[Callable[[], Awaitable[int]]] = []
         self._last_ns = 0
         self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Generic, TypedDict, TypeVar, Unpack
 
 from neumann.client import arguments
 from neumann.client.arguments import text
-from neumann.client.attempt import Attempt, Attempts, Scan, Write
+from neumann.client.attempt import Attempt
+from neumann.client.attempt_reads import Find, Scan
 from neumann.client.context import Context
+from neumann.client.find import build_query
 from neumann.client.held import Held
 from neumann.client.jobs import Job, lease_lost, new_job, queue_name
 from neumann.client.models import Codec, M, TypedRow
+from neumann.client.own_writes import Write
+from neumann.client.retries import Attempts
 from neumann.client.rows import Row
 from neumann.client.transport import Transport
 from neumann.errors import BadInput
@@ -27,18 +30,23 @@ async def transact(
     held: Held | None,
     timeout_s: float | None,
 ) -> T:
-    attempts = Attempts(transport, held, timeout_s)
-    while True:
-        with attempts.begin() as attempt:
-            try:
-                result = await arguments.call_async(function, Transaction(attempt))
-            except Exception as error:
-                if await attempt.finish(error):
-                    raise
-            else:
-                if await attempt.finish():
-                    return result
-        await asyncio.sleep(attempts.backoff_s())
+    attempts = Attempts(transport, transport, held, timeout_s)
+    try:
+        while True:
+            with attempts.begin() as attempt:
+                try:
+                    result = await arguments.call_async(function, Transaction(attempt))
+                except Exception as error:
+                    if await attempt.finish(error):
+                        raise
+                else:
+                    if attempts.must_queue(attempt):
+                        await attempts.queue(attempt)
+                    if await attempt.finish():
+                        return result
+            await attempts.prepare_retry(attempt)
+    finally:
+        await attempts.release()
 
 
 class Bounds(TypedDict, total=False):
@@ -152,8 +160,9 @@ class TransactionQueue:
 class BaseTransactionTable(Generic[M]):
     """The methods of a typed table in a transaction that never wait."""
 
-    def __init__(self, tx: BaseTransaction, name: str, model: type[M]) -> None:
+    def __init__(self, tx: BaseTransaction, attempt: Attempt, name: str, model: type[M]) -> None:
         self._tx = tx
+        self._attempt = attempt
         self._codec = Codec(name, model)
         self.name = self._codec.table
 
@@ -223,6 +232,47 @@ class TransactionTable(BaseTransactionTable[M]):
         """
         return (self._codec.row(row) async for row in self._tx.scan(self.name, **bounds))
 
+    async def find(
+        self,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[TypedRow[M]]:
+        """Iterate over the rows whose fields have the given values, compared by the model's types.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: The model has no such field, or its type can't be compared.
+            ModelMismatch: A value does not fit the model.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = self._codec.query(
+            where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        async for row in Find(self._attempt, query, limit):
+            yield self._codec.found_row(row)
+
 
 class Transaction(BaseTransaction):
     """What the function of `Store.transact` gets. Reads include its own writes, as rows with revision 0."""
@@ -240,7 +290,7 @@ class Transaction(BaseTransaction):
         Raises:
             BadInput: The model is of another kind.
         """
-        return TransactionTable(self, name, model)
+        return TransactionTable(self, self._attempt, name, model)
 
     async def get(self, table: str, key: str) -> Row | None:
         """Read one row. It then stays the same for this transaction, except for its own writes.
@@ -294,3 +344,45 @@ class Transaction(BaseTransaction):
         while not scan.is_done:
             for row in await scan.next_page():
                 yield row
+
+    async def find(
+        self,
+        table: str,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: Row | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[Row]:
+        """Iterate over the rows whose fields have the given values.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            table: The name of the table.
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: A value can't be compared, such as a list.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = build_query(
+            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        async for row in Find(self._attempt, query, limit):
+            yield row

@@ -16,18 +16,19 @@ from neumann.client.context import Context
 from neumann.client.lifetime import Lifetime
 from neumann.client.row_cache import MISS, Cached, Version
 from neumann.format.command import Command
+from neumann.format.find import Query
 
 Address = tuple[str, str]
 """The table and the key of a row."""
+Range = tuple[str, str, str] | Query
+"""The query of a `find`, or (table, start, stop). An empty `stop` is the end of the table."""
 
 
 class Scanned(NamedTuple):
-    """The ranges that a transaction has scanned, and an index from before its first scan.
-
-    Each span is (table, start, stop). An empty `stop` is the end of the table."""
+    """The ranges that a transaction has scanned, and an index from before its first scan."""
 
     since: int
-    spans: Sequence[tuple[str, str, str]]
+    spans: Sequence[Range]
 
 
 class Transport(Protocol):

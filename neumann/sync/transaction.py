@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from typing import TypeVar, Unpack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar, Unpack
 
 from neumann.client import arguments
-from neumann.client.attempt import Attempts, Scan
+from neumann.client.attempt_reads import Find, Scan
+from neumann.client.find import build_query
 from neumann.client.held import Held
 from neumann.client.models import M, TypedRow
+from neumann.client.retries import Attempts
 from neumann.client.rows import Row
 from neumann.client.transaction import BaseTransaction, BaseTransactionTable, Bounds
+from neumann.errors import OutcomeUnknown
 from neumann.sync.transport import BlockingTransport, finish
 
 T = TypeVar("T")
@@ -23,18 +26,28 @@ def transact(
     held: Held | None,
     timeout_s: float | None,
 ) -> T:
-    attempts = Attempts(transport, held, timeout_s)
-    while True:
-        with attempts.begin() as attempt:
-            try:
-                result = arguments.call_plain(function, SyncTransaction(attempt))
-            except Exception as error:
-                if finish(attempt.finish(error)):
-                    raise
-            else:
-                if finish(attempt.finish()):
-                    return result
-        transport.wait(asyncio.sleep(attempts.backoff_s()))
+    attempts = Attempts(transport, transport.inner, held, timeout_s)
+    thread = None  # Only a contended transaction needs the store's event loop.
+    try:
+        while True:
+            with attempts.begin() as attempt:
+                try:
+                    result = arguments.call_plain(function, SyncTransaction(attempt))
+                except Exception as error:
+                    if finish(attempt.finish(error)):
+                        raise
+                else:
+                    if attempts.must_queue(attempt):
+                        thread = transport.start()
+                        transport.wait(attempts.queue(attempt))
+                    if finish(attempt.finish()):
+                        return result
+            thread = transport.start()
+            transport.wait(attempts.prepare_retry(attempt))
+    finally:
+        if thread is not None and thread.is_alive:
+            with suppress(OutcomeUnknown):  # The store was closed meanwhile, and its view expires.
+                thread.run(attempts.release())
 
 
 class SyncTransaction(BaseTransaction):
@@ -55,7 +68,7 @@ class SyncTransaction(BaseTransaction):
         Raises:
             BadInput: The model is of another kind.
         """
-        return SyncTransactionTable(self, name, model)
+        return SyncTransactionTable(self, self._attempt, name, model)
 
     def get(self, table: str, key: str) -> Row | None:
         """Read one row. It then stays the same for this transaction, except for its own writes.
@@ -109,6 +122,49 @@ class SyncTransaction(BaseTransaction):
         while not scan.is_done:
             yield from finish(scan.next_page())
 
+    def find(
+        self,
+        table: str,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: Row | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[Row]:
+        """Iterate over the rows whose fields have the given values.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            table: The name of the table.
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: A value can't be compared, such as a list.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = build_query(
+            table, where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        pages = Find(self._attempt, query, limit)
+        while not pages.is_done:
+            yield from finish(pages.next_page())
+
 
 class SyncTransactionTable(BaseTransactionTable[M]):
     """A typed table in a sync transaction. `tx.table` returns it."""
@@ -149,3 +205,45 @@ class SyncTransactionTable(BaseTransactionTable[M]):
             Unavailable: The store is closed, or did not respond in time.
         """
         return map(self._codec.row, self._tx.scan(self.name, **bounds))
+
+    def find(
+        self,
+        where: Mapping[str, Any] | None = None,
+        *,
+        order_by: str | None = None,
+        start: Any = None,
+        stop: Any = None,
+        after: TypedRow[M] | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[TypedRow[M]]:
+        """Iterate over the rows whose fields have the given values, compared by the model's types.
+
+        They include the writes that this transaction made before it took the first row. Another write
+        conflicts if it changes a returned row, or if its value matches within the part iterated over.
+
+        Args:
+            where: The values that top-level fields must equal.
+            order_by: The field to sort by. Ties, and rows without `order_by`, come in key order.
+            start: The lowest value of the `order_by` field, inclusive.
+            stop: The end of the range of the `order_by` field, exclusive.
+            after: Resume after this row of an earlier result, in either direction.
+            limit: The maximum number of rows.
+            reverse: Reverse the whole order, including that of ties.
+
+        Yields:
+            The matching rows.
+
+        Raises:
+            BadInput: The model has no such field, or its type can't be compared.
+            ModelMismatch: A value does not fit the model.
+            TooLarge: The index does not fit in `index_bytes_max`.
+            RefusedByState: The transaction has ended, or the node runs a release before 0.5.0.
+            Unavailable: The store is closed, did not respond in time, or is still building the index.
+        """
+        query = self._codec.query(
+            where, order_by=order_by, start=start, stop=stop, reverse=reverse, after=after
+        )
+        pages = Find(self._attempt, query, limit)
+        while not pages.is_done:
+            yield from map(self._codec.found_row, finish(pages.next_page()))

@@ -1,5 +1,9 @@
 """Transactions."""
 
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+
 import pytest
 
 from neumann import Put
@@ -84,3 +88,73 @@ def test_a_transaction_is_fenced_by_its_lock(db, name):
     with pytest.raises(LockLost):
         db.transact(lambda tx: tx.put(name, "k", 2), held=held)
     assert db.get(name, "k").value == 1
+
+
+@dataclass
+class Order:
+    total: Decimal
+    status: str = "new"
+
+
+@covers("Transaction.find")
+def test_find_applies_own_writes_before_the_limit(db, name):
+    db.batch([Put(name, key, {"rank": rank}) for rank, key in enumerate("abcd")])
+
+    def reorder(tx):
+        tx.delete(name, "a")
+        tx.put(name, "b", {"rank": 9})
+        tx.put(name, "e", {"rank": 2})
+        return list(values(tx.find(name, order_by="rank", limit=3)))
+
+    assert db.transact(reorder) == ["c", "e", "d"]
+
+
+@covers("TransactionTable.find")
+def test_a_typed_find_runs_again_after_a_matching_insert(db, name):
+    pages = []
+
+    def add(tx):
+        orders = tx.table(name, Order)
+        orders.put("own", Order(Decimal(10)))
+        pages.append(list(orders.find({"status": "new"}, order_by="total")))
+        if len(pages) == 1:
+            db.put(name, "other", {"total": "9.0"})
+        return list(values(orders.find({"status": "new"}, order_by="total", after=pages[-1][0])))
+
+    assert db.transact(add) == ["own"]
+    assert [len(page) for page in pages] == [1, 2]
+
+
+def test_a_reader_finishes_on_a_view_even_after_its_timeout(db, name):
+    db.batch([Put(name, key, {"run": 0}) for key in "ab"])
+    runs = []
+
+    def report(tx):
+        runs.append(tx.get(name, "a").value)
+        db.batch([Put(name, key, {"run": len(runs)}) for key in "ab"])
+        db.get(name, "b")  # A shared store now has the newer row in its cache.
+        assert tx.get(name, "absent") is None
+        return tx.get(name, "b").value, values(tx.scan(name)), values(tx.find(name, runs[-1]))
+
+    rows = {"a": {"run": 1}, "b": {"run": 1}}
+    assert db.transact(report, timeout_s=1e-9) == ({"run": 1}, rows, rows)
+    assert len(runs) == 2
+
+
+@pytest.mark.parametrize("caught", [Exception, BaseException])
+def test_a_run_that_loops_on_inconsistent_reads_is_stopped_and_never_commits(db, name, caught):
+    db.batch([Put(name, "a", "b"), Put(name, "b", "root")])
+    moves = [[Put(name, "a", "root"), Put(name, "b", "a")]]
+
+    def walk(tx):
+        tx.put(name, "first run" if moves else "second run", 1)
+        folder = "a"
+        with suppress(caught):
+            while folder != "root":
+                folder = tx.get(name, folder).value
+                if moves:
+                    db.batch(moves.pop())
+        return folder
+
+    assert db.transact(walk) == "root"
+    assert list(values(db.scan(name))) == ["a", "b", "second run"]

@@ -47,7 +47,7 @@ from neumann.machine.outcome import Outcome, index_of
 
 ATTEMPT_S = 2.0
 """The timeout of one attempt at a write or a quick request. A dead machine does not close the connection."""
-_QUICK = ("get", "validate", "watch")
+_QUICK = ("get", "validate", "watch", "view.get", "view.close")
 _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
 """Errors that a leader change resolves. All others are raised to the caller."""

@@ -1,0 +1,78 @@
+"""The buffered writes of a transaction, as its scans and finds see them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from neumann.client.row_cache import Version
+from neumann.format import command
+from neumann.format.find import Field, Query
+
+
+class Write(NamedTuple):
+    """A buffered put with its expiry record, or a delete if `packed` is None."""
+
+    packed: bytes | None
+    expiry: command.Operation | None = None
+
+    @property
+    def version(self) -> Version:
+        """The row as the transaction itself reads it."""
+        return None if self.packed is None else (self.packed, 0, 0)
+
+
+@dataclass
+class _Index:
+    """The (position, key) of each put, as of the first `known` writes to a table."""
+
+    known: int = 0
+    entries: list[tuple[bytes, str]] = field(default_factory=list)
+    positions: dict[str, bytes] = field(default_factory=dict)
+
+
+class TableWrites:
+    """The writes to one table. They stay sorted, so that a read pays only for those in its range."""
+
+    def __init__(self) -> None:
+        self._log: list[tuple[str, Write]] = []
+        self._newest: dict[str, Write] = {}
+        self._first: dict[str, int] = {}
+        self._keys: list[str] = []
+        self._indexes: dict[tuple[Field, ...], _Index] = {}
+
+    @property
+    def count(self) -> int:
+        return len(self._log)
+
+    def add(self, key: str, write: Write) -> None:
+        if key not in self._first:
+            self._first[key] = self.count
+            insort(self._keys, key)
+        self._newest[key] = write
+        self._log.append((key, write))
+
+    def is_among_first(self, count: int, key: str) -> bool:
+        """Return whether one of the first `count` writes was to this key."""
+        return self._first.get(key, count) < count
+
+    def between(self, start: str, stop: str) -> dict[str, Write]:
+        """Return the puts and deletes in a range of keys. An empty `stop` is the end of the table."""
+        first = bisect_left(self._keys, start)
+        end = bisect_left(self._keys, stop) if stop else None
+        return {key: self._newest[key] for key in self._keys[first:end]}
+
+    def matching(self, query: Query) -> list[tuple[bytes, str, Version]]:
+        """Return the position, key and version of each put that the query selects."""
+        index = self._indexes.setdefault(query.fields, _Index())
+        for key, write in self._log[index.known :]:
+            if key in index.positions:
+                del index.entries[bisect_left(index.entries, (index.positions.pop(key), key))]
+            if write.packed is not None:
+                index.positions[key] = query.position(key, write.packed)
+                insort(index.entries, (index.positions[key], key))
+        index.known = self.count
+        first = bisect_left(index.entries, (query.low, ""))
+        end = bisect_left(index.entries, (query.high, ""))
+        return [(position, key, self._newest[key].version) for position, key in index.entries[first:end]]
