@@ -1,4 +1,4 @@
-"""Accounts in a FastAPI service: transactions, typed rows, tuple keys, a queue, a counter and a leader.
+"""Accounts in a FastAPI service: transactions, typed rows, find, a queue, a counter and a leader.
 
     DATA_DIR=data uvicorn accounts_service:app --workers 2
 
@@ -55,11 +55,10 @@ async def sign_up(email: str, request: Request) -> User:
     user = User(uuid4(), email, datetime.now(UTC))
 
     async def create(tx: neumann.Transaction) -> None:
-        if await tx.get("emails", email):
+        table = tx.table("users", User)
+        if [row async for row in table.find({"email": email}, limit=1)]:
             raise HTTPException(409, "this address is taken")
-        tx.put("emails", email, str(user.id))
-        tx.put("users_by_date", neumann.key(user.joined, user.id), None)
-        tx.table("users", User).put(str(user.id), user)
+        table.put(str(user.id), user)
         tx.queue("welcome").put(str(user.id))
 
     await db.transact(create)
@@ -74,9 +73,11 @@ class Page:
 
 @app.get("/users")
 async def newest_users(after: str = "", limit: int = 20) -> Page:
-    keys = [row.key async for row in db.scan("users_by_date", after=after, limit=limit, reverse=True)]
-    rows = await users.get_many(str(neumann.split_key(key)[1]) for key in keys)
-    return Page([row.value for row in rows if row], keys[-1] if keys else "")
+    last = await users.get(after) if after else None
+    if after and not last:
+        raise HTTPException(404, "there is no such user to continue after")
+    rows = [row async for row in users.find(order_by="joined", reverse=True, after=last, limit=limit)]
+    return Page([row.value for row in rows], rows[-1].key if rows else "")
 
 
 async def welcome_users() -> None:
@@ -100,9 +101,7 @@ async def welcome_users() -> None:
 async def count_users(held: neumann.Held) -> None:
     """Runs in one worker at a time."""
     while True:
-        count = (
-            (await db.query("SELECT count(*) FROM users")).rows[0][0] if "users" in await db.tables() else 0
-        )
+        count = await users.count()
         await db.batch([held.check, neumann.Put("census", "users", count)])
         await asyncio.sleep(float(os.environ.get("CENSUS_S", "60")))
 
