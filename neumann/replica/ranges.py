@@ -75,7 +75,8 @@ class Budget:
     """The work that all checks of a node together may do before other tasks get to run."""
 
     def __init__(self) -> None:
-        self._renew()
+        self._left = _WORK_PER_TURN
+        self.is_spent = False
 
     def spend(self, work: int) -> None:
         self._left -= work
@@ -84,7 +85,7 @@ class Budget:
             asyncio.get_running_loop().call_soon(self._renew)
 
     def _renew(self) -> None:
-        self._left: int = _WORK_PER_TURN
+        self._left = _WORK_PER_TURN
         self.is_spent = False
 
 
