@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -150,6 +151,73 @@ async def test_exactly_what_was_read_conflicts(db, writes):
             )
             change = partial(db.delete, "t", key) if key in "bdf" else partial(db.put, "t", key, 1)
             assert await runs_with(db, read, change, writes=writes) == 1 + (key in inside), (read, key)
+
+
+@pytest.mark.parametrize("writes", [True, False])
+async def test_find_conflicts_only_with_returned_rows_and_matches_in_the_part_iterated_over(db, writes):
+    async def lowest(tx):
+        return [row async for row in tx.find("t", {"open": True}, order_by="rank", limit=1)]
+
+    for change, conflicts in [
+        (neumann.Delete("t", "2"), True),
+        (neumann.Put("t", "2", {"open": False}), True),
+        (neumann.Put("t", "new", {"open": True, "rank": 1}), True),
+        (neumann.Put("t", "new", {"open": True, "rank": 3}), False),
+        (neumann.Put("t", "new", {"open": False, "rank": 1}), False),
+        (neumann.Put("tt", "new", {"open": True, "rank": 1}), False),
+        (neumann.Delete("t", "4"), False),
+    ]:
+        await db.delete("t", "new")
+        await db.batch(neumann.Put("t", str(rank), {"open": True, "rank": rank}) for rank in (2, 4))
+        assert await runs_with(db, lowest, partial(db.batch, [change]), writes=writes) == 1 + conflicts, (
+            change
+        )
+
+
+async def test_find_then_put_keeps_a_field_unique_through_a_follower(tmp_path):
+    async def register(key, tx):
+        if not [row async for row in tx.find("t", {"email": "ann@example.org"})]:
+            tx.put("t", key, {"email": "ann@example.org"})
+
+    async with through_a_follower(tmp_path) as db:
+        await asyncio.gather(*(db.transact(partial(register, str(n))) for n in range(16)))
+        assert len(await keys(db)) == 1
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_find_merges_own_writes_across_pages(db, is_pinned):
+    stored = {f"{n:04}": n % 7 for n in range(5500)}
+    await db.batch(neumann.Put("t", key, {"rank": rank}) for key, rank in stored.items())
+
+    async def function(tx):
+        if is_pinned and not await tx.get("other", "a"):
+            await db.put("other", "a", 1)
+            return await tx.get("other", "b")
+        ranks = dict(stored)
+        for step, (reverse, limit) in enumerate([(False, None), (True, 1500), (False, 1)]):
+            for n in range(0, 6000, 50):
+                ranks[f"{n:04}"] = step * 3
+                tx.put("t", f"{n:04}", {"rank": step * 3})
+            found = [row.key async for row in tx.find("t", order_by="rank", reverse=reverse, limit=limit)]
+            assert found == sorted(ranks, key=lambda key: (ranks[key], key), reverse=reverse)[:limit]
+        return "compared"
+
+    assert await db.transact(function) == "compared"
+
+
+async def test_a_scan_does_not_copy_the_writes_outside_its_range(db):
+    async def function(tx):
+        for n in range(9000):
+            tx.put("t", str(n), n)
+        await keys(tx, prefix="new")
+        tracemalloc.start()
+        try:
+            await keys(tx, prefix="new")
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert await db.transact(function) < 100_000
 
 
 async def test_scans_merge_own_writes_across_pages(db):

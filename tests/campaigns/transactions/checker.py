@@ -16,7 +16,8 @@ from tests.campaigns.sim.model import Model
 
 ROWS, COMMITS, COUNTERS = "rows", "commits", "counters"
 Step = tuple[Any, ...]
-"""("get", key, rows), ("scan", (start, stop, limit, reverse), rows) or ("write", key, value or None)."""
+"""("get", key, rows), ("scan", (start, stop, limit, reverse), rows), ("write", key, value or None), or
+("find", (color or None, lowest rank or None for key order, limit, reverse), rows)."""
 
 
 @dataclass
@@ -69,11 +70,25 @@ def _difference(model: Model, steps: list[Step], index: int) -> str:
         if kind == "write":
             state[what] = (what, seen, 0)
             continue
-        start, stop, limit, reverse = what if kind == "scan" else (what, what + "\x01", 1, False)
-        rows = [row for key, row in state.items() if start <= key < stop and row[1] is not None]
-        if seen != (expected := sorted(rows, reverse=reverse)[:limit]):
+        rows = sorted(row for row in state.values() if row[1] is not None)
+        if seen != (expected := _select(rows, kind, what)):
             return f"{kind} {what} gave {seen}, not {expected}"
     return ""
+
+
+def _select(rows: list[Any], kind: str, what: Any) -> list[Any]:
+    """The result of one read, from all rows in key order."""
+    if kind == "get":
+        return [row for row in rows if row[0] == what]
+    if kind == "scan":
+        start, stop, limit, reverse = what
+        rows = [row for row in rows if start <= row[0] < stop]
+    else:
+        color, rank, limit, reverse = what
+        rows = [row for row in rows if color in (None, row[1]["color"])]
+        if rank is not None:
+            rows = sorted((row for row in rows if row[1]["rank"] >= rank), key=lambda row: row[1]["rank"])
+    return (rows[::-1] if reverse else rows)[:limit]
 
 
 def check_counter(model: Model, returned: list[int], unknown: int) -> None:

@@ -44,7 +44,12 @@ class SimClient(Client):
             self.world.fault("broken connection", self.name)
             watch(self._send_late(address, method, params))
             raise OutcomeUnknown("the connection was lost before the response arrived")
-        return await self.net.call(address, method, list(params), _CALL_S)
+        result = await self.net.call(address, method, list(params), _CALL_S)
+        if method in ("view.get", "view.scan", "view.find"):
+            self.world.counts["lost views" if result is None else method] += 1
+        elif method == "find":
+            self.world.counts[method] += 1
+        return result
 
     async def _send_late(self, address: str, method: str, params: Sequence[object]) -> None:
         await asyncio.sleep(self.random.choice(_LATE_S))

@@ -9,7 +9,9 @@ from random import Random
 
 from neumann.config import Config
 from neumann.errors import NeumannError
+from neumann.format import command
 from tests.campaigns.sim.checkers.replicas import compare_rows
+from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.keeping import form
 from tests.campaigns.sim.machine import Machine
 from tests.campaigns.sim.scenario import Report, _innermost
@@ -23,7 +25,8 @@ LIMIT_S = 20.0
 EVENTS = (
     *("committed", "read", "conflicts", "cancelled", "increments"),
     *("completed jobs", "failed jobs", "lost leases"),
-    *("broken connection", "crash", "partition", "transfer"),
+    *("broken connection", "crash", "partition", "transfer", "installed"),
+    *("find", "view.get", "view.scan", "view.find", "lost views"),
 )
 _SLOWNESSES = (3, 10, 20)
 """Slow disks fill the frames, and prolong the time in which a new leader has not applied the old entries."""
@@ -35,6 +38,7 @@ def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> C
     return replace(
         config,
         limits=replace(config.limits, watch_bytes_max=random.choice((2_000, 1_000_000))),
+        wal=replace(config.wal, retain_entries=0, segment_bytes_max=8 * 1024),
         snapshot=replace(config.snapshot, interval_entries=400),
     )
 
@@ -80,13 +84,59 @@ async def _script(world: World) -> None:
                 machine.pace.slowness = random.choice(_SLOWNESSES)
             await asyncio.sleep(random.uniform(0.15, 0.35))
             await _change_leader(world, random)
+        if random.random() < 0.5:
+            await _install_snapshot(world, random)
         world.calm()
         for machine in world.machines:
             machine.pace.slowness = 1
+        await world.until(
+            lambda: all(task.done() for task in clients), LIMIT_S, "the end of every transaction"
+        )
+    await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+    await _contend_without_faults(world, workload)
     await world.until(world.is_converged, LIMIT_S, "all replicas equal")
     workload.check()
     for machine in world.machines:
         compare_rows(machine.name, world.replica(machine).store.view(), world.committed.model)
+
+
+async def _contend_without_faults(world: World, workload: Workload) -> None:
+    """Concurrent transactions of one client all succeed, and leave no view or turn behind."""
+    db = SimClient(world, "calm", LIMIT_S)
+    views = [machine.running[1].views for machine in world.machines]
+    abandoned = sum(map(len, views))
+    first = len(workload.calls)
+    await asyncio.gather(*(workload.transact(db) for _ in range(6)))
+    for call in workload.calls[first:]:
+        require(call.outcome in ("committed", "read"), f"{call.name} did not finish without faults")
+    require(sum(map(len, views)) <= abandoned, "a view was not released")
+    require(not db.transport.context.row_turns.queues, "a turn was not released")
+    await workload.run(db, (workload.queueing.work,), workload.queueing.is_drained)
+
+
+async def _install_snapshot(world: World, random: Random) -> None:
+    """The leader, with its views and indexes, falls behind the others' logs. Then it leads again."""
+    await world.until(world.leader, LIMIT_S, "a leader")
+    machine = world.leading()
+    others = [other for other in world.machines if other is not machine]
+    for each in world.machines:
+        each.pace.slowness = 1
+    world.fault("partition", machine.name)
+    world.network.isolate(machine.name, [other.name for other in others])
+    await world.until(lambda: world.leader() and world.leading() is not machine, LIMIT_S, "a new leader")
+    process, node = world.leading().running
+    for _ in range(2):
+        filler = command.put("filler", "row", command.pack_value(random.randbytes(9000)), None)
+        with suppress(NeumannError):  # The leader may change again.
+            await process.call(node.write(command.encode(filler)))
+            await process.call(node.snapshot())
+    index = world.committed.last.index
+    world.network.heal()
+    await world.until(
+        lambda: machine.running[1].applied_index >= index and world.leader(), LIMIT_S, "an install"
+    )
+    await _transfer(world, world.leading(), machine)
+    await asyncio.sleep(0.2)
 
 
 async def _change_leader(world: World, random: Random) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from neumann import Delete, Put
+from neumann.client.attempt import Found
 from neumann.errors import ConditionFailed, OutcomeUnknown, TooLarge, Unavailable
 from neumann.replica.ranges import Ranges
 from neumann.replica.replica import Replica
@@ -35,6 +36,15 @@ def ignore_writes_in_flight(patch):
 def ignore_deletes(patch):
     decode = AppliedWrites._decode
     patch.setattr(AppliedWrites, "_decode", lambda self: [(row, put) for row, put in decode(self) if put])
+
+
+def ignore_new_matches(patch):
+    ranges = Found.ranges
+    patch.setattr(Found, "ranges", lambda self: ranges(self)[1:])
+
+
+def ignore_returned_rows(patch):
+    patch.setattr(Found, "ranges", lambda self: [self.query])
 
 
 def check_too_early(patch):
@@ -78,6 +88,8 @@ FIRST_SEEDS = {check_too_early: 119, shorten_an_enclosing_range: 43}
     [
         (ignore_writes_in_flight, "not serializable"),
         (ignore_deletes, "not serializable"),
+        (ignore_new_matches, "not serializable"),
+        (ignore_returned_rows, "not serializable"),
         (check_too_early, "not serializable"),
         (shorten_an_enclosing_range, "not serializable"),
         (trust_missing_history, "not serializable"),

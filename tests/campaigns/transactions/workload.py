@@ -10,6 +10,7 @@ from random import Random
 from neumann import Row, Transaction
 from neumann.errors import OutcomeUnknown, Unavailable
 from tests.campaigns.sim.cancelling import cancel_at
+from tests.campaigns.sim.checkers.violation import require
 from tests.campaigns.sim.world import World
 from tests.campaigns.transactions.checker import (
     COMMITS,
@@ -25,7 +26,9 @@ from tests.campaigns.transactions.queueing import QUEUE, Queueing
 
 _GROUPS, _KEYS_PER_GROUP = "abc", 3
 _CANCELLED_SHARE, _ENQUEUING_SHARE = 0.1, 0.15
-_AWAITS_MAX = 8
+_COLORS = ("red", "green", "blue")
+_RANKS = 3
+_AWAITS_MAX = 12
 _THINK_S = 0.03
 _PAUSES_S = (0.0, 0.0, 0.01, 0.1)
 """Between a transaction's reads and its end. The longest outlasts the history of some nodes."""
@@ -63,7 +66,11 @@ class Workload:
 
     async def write(self, db: SimClient) -> None:
         key = _key(db.random, db.random.choice(_GROUPS))
-        await (db.put(ROWS, key, db.name) if db.random.random() < 0.5 else db.delete(ROWS, key))
+        await (
+            db.put(ROWS, key, _value(db.random, db.name))
+            if db.random.random() < 0.5
+            else db.delete(ROWS, key)
+        )
 
     async def increment(self, db: SimClient) -> None:
         self._increments_begun += 1
@@ -74,9 +81,13 @@ class Workload:
         world, random = self._world, db.random
         call = Call(f"{db.name}-{len(self.calls)}", world.committed.last.index)
         self.calls.append(call)
-        (ending,) = random.choices(("commit", "read", "raise"), (6, 1, 1))
+        (plan,) = random.choices(("commit", "read", "raise", "any"), (6, 1, 1, 2))
+        ending = plan
 
         async def function(tx: Transaction) -> list[Step]:
+            nonlocal ending
+            if plan == "any":  # A run on a pinned view may then write.
+                ending = "commit" if len(call.attempts) % 2 else "read"
             name, steps = f"{call.name}/{len(call.attempts)}", []
             call.attempts.append(steps)
             for _ in range(random.choice((1, 1, 2)) if ending == "commit" else 2):
@@ -100,7 +111,9 @@ class Workload:
             call.outcome = "committed" if ending == "commit" else "read"
         except _Abort:
             call.outcome = "read"
-        except Unavailable:
+        except Unavailable as error:
+            is_conflict = error.detail.get("reason") == "conflict"
+            require(ending == "commit" or not is_conflict, f"{call.name} only read, but gave up")
             call.outcome = "refused"
         finally:
             call.ended = world.committed.last.index
@@ -119,14 +132,19 @@ def _key(random: Random, group: str) -> str:
     return f"{group}{random.randrange(_KEYS_PER_GROUP)}"
 
 
+def _value(random: Random, writer: str) -> dict[str, object]:
+    return {"by": writer, "color": random.choice(_COLORS), "rank": random.randrange(_RANKS)}
+
+
 def _write(tx: Transaction, random: Random, name: str, group: str) -> Step:
     """Mostly in the group that is read, so that a resent commit conflicts with its first copy."""
     key = _key(random, random.choice(3 * group + _GROUPS))
     if random.random() < 0.4:
         tx.delete(ROWS, key)
         return "write", key, None
-    tx.put(ROWS, key, name)
-    return "write", key, name
+    value = _value(random, name)
+    tx.put(ROWS, key, value)
+    return "write", key, value
 
 
 async def _read(tx: Transaction, random: Random, group: str) -> Step:
@@ -134,6 +152,13 @@ async def _read(tx: Transaction, random: Random, group: str) -> Step:
         row = await tx.get(ROWS, key := _key(random, group))
         return "get", key, [_plain(row)] if row else []
     limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
+    if random.random() < 0.35:
+        color = random.choice((None, *_COLORS))
+        rank = random.choice((None, random.randrange(_RANKS)))
+        where = {"color": color} if color else {}
+        order_by = None if rank is None else "rank"
+        found = tx.find(ROWS, where, order_by=order_by, start=rank, limit=limit, reverse=reverse)
+        return "find", (color, rank, limit, reverse), [_plain(row) async for row in found]
     if random.random() < 0.4:  # Arbitrary bounds make the ranges of one transaction nest and overlap.
         start, stop = sorted([_key(random, group), _key(random, random.choice(_GROUPS))])
         scan = tx.scan(ROWS, start=start, stop=stop, limit=limit, reverse=reverse)

@@ -1,0 +1,193 @@
+"""Pinned views, turns and range checks, on the clock of the simulation."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann import Put
+from neumann.errors import BadInput, LockLost, Unavailable
+from neumann.node.views import IDLE_S, VIEWS_MAX
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions import scenario
+from tests.campaigns.transactions.client import SimClient
+
+
+def configure(*arguments):
+    """Rare heartbeats make minutes cheap."""
+    config = scenario.configure(*arguments)
+    return replace(
+        config,
+        raft=replace(config.raft, heartbeat_ms=500, election_timeout_ms=3000),
+        limits=replace(config.limits, watch_bytes_max=10_000_000),
+    )
+
+
+def simulated(script):
+    def test():
+        world = World("finishing", configure=configure)
+
+        async def run():
+            await form(world)
+            world.calm()
+            await script(world, SimClient(world, "client", timeout_s=30))
+
+        with world:
+            world.loop.run(run(), 600.0)
+
+    return test
+
+
+def views(world):
+    return sum(len(machine.running[1].views) for machine in world.machines)
+
+
+async def report(db, pause, **options):
+    """Return the number of runs of a reader that always meets a write. Its second run awaits `pause`."""
+    runs = []
+
+    async def read(tx):
+        runs.append(await tx.get("t", "a"))
+        await db.batch([Put("t", key, len(runs)) for key in "ab"])
+        if len(runs) == 2:
+            await pause()
+        await tx.get("t", "b")
+        return len(runs)
+
+    return await db.transact(read, **options)
+
+
+@simulated
+async def test_callers_wait_at_the_limit_and_every_view_is_released(world, db):
+    paused = []
+    resumed = asyncio.Event()
+
+    async def pause():
+        paused.append(asyncio.current_task())
+        await resumed.wait()
+
+    calls = [asyncio.create_task(report(db, pause, timeout_s=0.1)) for _ in range(VIEWS_MAX + 5)]
+    await asyncio.sleep(10)
+    assert len(paused) == VIEWS_MAX
+    next(call for call in calls if call not in paused).cancel()
+    paused[0].cancel()
+    await asyncio.sleep(2)
+    assert len(paused) == VIEWS_MAX + 1
+    resumed.set()
+    assert (await asyncio.gather(*calls, return_exceptions=True)).count(2) == len(calls) - 2
+    assert views(world) == 0
+
+
+@simulated
+async def test_an_idle_view_expires_and_the_run_restarts(world, db):
+    async def idle():
+        assert views(world) == 1
+        await asyncio.sleep(IDLE_S + 1)
+        assert views(world) == 0
+
+    assert await report(db, idle) == 3
+
+
+@simulated
+async def test_a_pinned_run_checks_its_fence(world, db):
+    lock = db.lock("job", ttl=60)
+    held = await lock.__aenter__()
+    with pytest.raises(LockLost):
+        await report(db, lambda: lock.__aexit__(None, None, None), held=held)
+    assert views(world) == 0
+
+
+@simulated
+async def test_a_reader_retries_until_its_timeout_on_a_node_without_views(world, _):
+    class BeforeViews(SimClient):
+        async def send(self, address, method, params):
+            return await super().send(address, method.replace("view.", "unknown."), params)
+
+    db = BeforeViews(world, "old")
+    with pytest.raises(Unavailable) as raised:
+        await report(db, db.index)
+    assert raised.value.detail["reason"] == "conflict"
+    assert raised.value.detail["attempts"] > 2
+
+
+@simulated
+async def test_invalid_requests_pin_nothing(world, db):
+    for method, params in [("view.open", ("name", 1)), ("view.open", (b"name", -1)), ("view.get", ())]:
+        with pytest.raises(BadInput):
+            await db.transport.request(method, params)
+    assert views(world) == 0
+
+
+@simulated
+async def test_a_slow_loop_in_a_task_group_is_stopped(world, db):
+    async def await_equal(tx):
+        while bool(await tx.get("t", "a")) != bool([row async for row in tx.scan("t", prefix="b")]):
+            await asyncio.sleep(2)
+
+    async def function(tx):
+        if not await tx.get("t", "a"):
+            await db.batch([Put("t", key, 1) for key in "ab"])
+        async with asyncio.TaskGroup() as group:
+            group.create_task(await_equal(tx))
+
+    await db.transact(function)
+
+
+async def next_number(tx):
+    row = await tx.get("t", "hot")
+    number = row.value + 1 if row else 1
+    tx.put("t", "hot", number)
+    return number
+
+
+@simulated
+async def test_writers_of_a_hot_row_take_turns(world, db):
+    async def client():
+        last = 0
+        for _ in range(8):
+            number = await db.transact(next_number)
+            assert number - last <= 20
+            last = number
+
+    await asyncio.gather(*(client() for _ in range(10)))
+    assert not db.transport.context.row_turns.queues
+
+
+@simulated
+async def test_the_holder_of_a_turn_may_wait_for_another_writer_of_its_row(world, db):
+    inner = []
+
+    async def outer(tx):
+        number = await next_number(tx)
+        if len(inner) < 2:
+            inner.append(await db.transact(next_number))
+        return number
+
+    assert await db.transact(outer) == 3
+
+
+@simulated
+async def test_checks_share_the_decoding_of_an_import_between_their_ranges(world, db):
+    imported = asyncio.Event()
+    runs = []
+
+    async def add(user):
+        async def function(tx):
+            runs.append([row async for row in tx.scan("t", prefix=f"{user}/")])
+            assert not [row async for row in tx.find("t", {"user": user})]
+            await imported.wait()
+            tx.put("out", str(user), 1)
+
+        await db.transact(function)
+
+    adding = asyncio.gather(*map(add, range(10)))
+    await asyncio.sleep(0.9)
+    since = await db.index()
+    for batch in range(3):
+        await db.batch([Put("t", f"{n}-{batch}", {"user": n + 0.5, "text": "x" * 500}) for n in range(100)])
+    imported.set()
+    await adding
+    assert len(runs) == 10
+    decoded = sum(writes.decoded_bytes for _, writes in world.leader().applier.changes.writes_after(since))
+    assert 2 <= decoded / (300 * 500) < 3  # The keys and the field each need one pass.
