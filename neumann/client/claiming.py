@@ -37,6 +37,7 @@ class Claimer:
         handle: Lifetime | None,
     ) -> None:
         self.taken: dict[str, Any] = {}
+        self.due_key = ""
         self._transport = transport
         self._context = transport.context
         self._queue = queue
@@ -90,6 +91,7 @@ class Claimer:
         job.claim = claim
         job.value = unpack_value(pack_value(job.value))  # Changes by the block must not reach a retry.
         self.taken = taken
+        self.due_key = row.key
         claim.lease.start()
         return job
 

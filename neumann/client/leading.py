@@ -45,8 +45,13 @@ async def raise_if_lost(transport: Transport, held: Held) -> None:
 
 def step_down(lifetime: Lifetime, name: str, error: NeumannError) -> None:
     """Log an error that ends only this turn, or raise one that ends `lead`."""
-    is_transient = isinstance(error, LockLost | Unavailable | OutcomeUnknown | Paused)
-    if not is_transient or error.detail.get("unusable"):
+    if not is_transient(error):
         raise error
     lifetime.check()
     log.warning("not leading %r, and waiting for the next turn: %s", name, error)
+
+
+def is_transient(error: NeumannError) -> bool:
+    """Return whether a call that runs for as long as its application should try again after this error."""
+    is_outage = isinstance(error, LockLost | Unavailable | OutcomeUnknown | Paused)
+    return is_outage and not error.detail.get("unusable")

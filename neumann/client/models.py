@@ -41,9 +41,12 @@ class FoundRow(TypedRow[M]):
 
 
 class Codec(Generic[M]):
-    """Converts the values of one table. It does no I/O, so every kind of typed table can use it."""
+    """Converts the values of one table. It does no I/O, so every kind of typed table can use it.
 
-    def __init__(self, table: str, model: type[M]) -> None:
+    `kind` is "queue" if the values are those of jobs."""
+
+    def __init__(self, table: str, model: type[M], kind: str = "table") -> None:
+        self._kind = kind
         self.table = text("name", table)
         self._model: type = model
         if not schema.is_model(model):
@@ -133,7 +136,7 @@ class Codec(Generic[M]):
             cause = f"{subject} would be read back with another value"
             return self._mismatch("the value for", key, cause, _KEEP_VALUE)
         cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
-        remedy = _KEEP_TYPE if path else f"use db.table({self.table!r}, {put.__name__})"
+        remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
         return self._mismatch("the value for", key, cause, remedy)
 
     def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:

@@ -2,54 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any
+from functools import partial
+from typing import Generic
 
 from neumann.client import arguments, reads, writes
 from neumann.client.delivery import Delivery
-from neumann.client.jobs import Job, new_job, queue_name
+from neumann.client.jobs import Job, V, decode_listed, job_codec, new_job, queue_name
 from neumann.client.rows import Delete, Row
 from neumann.client.transport import Transport
+from neumann.client.unique_jobs import put_unique
+from neumann.client.worker import Event, Worker
 from neumann.errors import ConditionFailed
 from neumann.format import command
 from neumann.format.jobs import FAILED
 from neumann.format.tuple_keys import key, split_key
 
 
-class Queue:
+class Queue(Generic[V]):
     """Jobs that are delivered at least once, oldest due first; `Store.queue` returns it."""
 
-    def __init__(self, transport: Transport, name: str) -> None:
+    def __init__(self, transport: Transport, name: str, model: type[V] | None = None) -> None:
         self._transport = transport
         self.name = queue_name(name)
+        self._codec = job_codec(self.name, model)
 
-    async def put(self, value: Any, delay_s: float = 0) -> str:
+    async def put(
+        self, value: V, delay_s: float = 0, *, unique: str | None = None, unique_s: float = 3600
+    ) -> str:
         """Add a job.
 
         Args:
-            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
+                bytes, or a list or dict of these.
             delay_s: The job is due this many seconds after this call.
+            unique: Add nothing if this key is in use in this queue, even if its job is already done.
+            unique_s: For how many seconds the key is in use, from the call that adds its job.
 
         Returns:
-            The id of the job.
+            The id of the job. If `unique` was in use, the id of the first job with that key.
 
         Raises:
-            TooLarge: The value exceeds its limit.
+            ModelMismatch: The value does not fit the model.
+            TooLarge: The value or the key exceeds its limit.
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
-        job_id, row = new_job(self._transport.context, self.name, value, delay_s)
+        job_id, row = new_job(self._transport.context, self.name, value, delay_s, codec=self._codec)
+        if unique is not None:
+            return await put_unique(self._transport, row, unique, unique_s)
         await self._transport.commit(command.put(row.table, row.key, command.pack_value(row.value)))
         return job_id
 
     @asynccontextmanager
     async def take(
         self, lease_s: float = 30, wait_s: float | None = None, *, attempts_max: int = 5, backoff_s: float = 1
-    ) -> AsyncIterator[Job]:
+    ) -> AsyncIterator[Job[V]]:
         """Wait for a job, and renew its lease while the block runs.
 
         The job is done when the block ends. After an exception or a lost lease, it is delivered again.
+        A job that does not fit the queue's model is logged and skipped, which uses one of its attempts.
 
         Args:
             lease_s: The job returns this many seconds after its worker has died. At least 1.
@@ -71,7 +84,7 @@ class Queue:
                 await send(job.value)
             ```
         """
-        delivery = Delivery(self._transport, self.name, lease_s, wait_s, attempts_max, backoff_s)
+        delivery = self._delivery(lease_s, wait_s, attempts_max, backoff_s)
         try:
             yield await delivery.begin()
         except BaseException as error:
@@ -79,11 +92,54 @@ class Queue:
             raise
         await delivery.end(None)
 
+    async def work(
+        self,
+        handler: Callable[[Job[V]], object],
+        concurrency: int = 1,
+        grace_s: float = 20,
+        stop: Event | None = None,
+        *,
+        lease_s: float = 30,
+        attempts_max: int = 5,
+        backoff_s: float = 1,
+    ) -> None:
+        """Call `handler(job)` for each job, until this call is cancelled or `stop` is set.
+
+        A job is done when its handler returns. An exception is logged with its traceback, and uses an
+        attempt. The worker outlasts outages.
+
+        To shut down, it takes no more jobs, and waits up to `grace_s` for the running ones.
+        Async handlers are then cancelled, and their jobs return without using an attempt. Plain handlers
+        continue, and keep their leases until they return or the store is closed.
+
+        Args:
+            handler: An async function, or a plain one, which then runs in a thread.
+            concurrency: How many jobs may run at a time.
+            grace_s: How many seconds a shutdown waits for running handlers. `math.inf` has no limit.
+            stop: An event of `asyncio` or `threading`. Once it is set, `work` shuts down and returns.
+            lease_s: A job returns this many seconds after its worker has died. At least 1.
+            attempts_max: After this many failed deliveries, a job moves to `failed`.
+            backoff_s: The seconds before the second delivery. They double for each further one.
+
+        Raises:
+            BadInput: An argument is invalid. No job was taken.
+            Unavailable: The store was closed.
+            NeumannError: The store reported another permanent error, such as Unauthorized.
+
+        Example:
+            ```python
+            await db.queue("mail", Mail).work(send, concurrency=8)
+            ```
+        """
+        new_delivery = partial(self._delivery, lease_s, None, attempts_max, backoff_s)
+        lifetime = self._transport.lifetime()
+        await Worker(self._transport, lifetime, new_delivery, handler, concurrency, grace_s, stop).run()
+
     async def failed(self) -> AsyncIterator[Job]:
         """List the jobs that have used up their attempts.
 
         Yields:
-            Each failed job, with its last `error`.
+            Each failed job, with its last `error`. A value that does not fit the model stays plain.
 
         Raises:
             Unavailable: The store is closed, or did not respond in time.
@@ -92,7 +148,7 @@ class Queue:
         while not scan.is_done:
             for row in await scan.next_page():
                 _, job_id = split_key(row.key)
-                yield Job(self.name, job_id, **row.value)
+                yield decode_listed(Job(self.name, job_id, **row.value), self._codec)
 
     async def retry(self, job_id: str) -> None:
         """Make a failed job due now, and reset its attempts.
@@ -122,6 +178,13 @@ class Queue:
         """
         row = await self._failed(job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision)])
+
+    def _delivery(
+        self, lease_s: float, wait_s: float | None, attempts_max: int, backoff_s: float
+    ) -> Delivery:
+        return Delivery(
+            self._transport, self.name, lease_s, wait_s, attempts_max, backoff_s, codec=self._codec
+        )
 
     async def _failed(self, job_id: str) -> Row:
         if row := await reads.get(self._transport, FAILED, key(self.name, arguments.text("job_id", job_id))):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Sequence
 from typing import Any
 
 from neumann.client import reads
@@ -10,7 +12,9 @@ from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
 from neumann.format.jobs import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey, timer_key
 from neumann.format.times import NS_PER_S
-from neumann.format.tuple_keys import key
+from neumann.format.tuple_keys import key, split_key
+
+log = logging.getLogger("neumann.client.queue")
 
 _BACKOFF_S_MAX = 3600.0
 
@@ -29,7 +33,17 @@ async def check_on(transport: Transport, timer: Row) -> None:
             operations.append(
                 returned_row(due.queue, due.job_id, taken.value, "its lease expired", due.time_ns)
             )
+    await commit_return(transport, operations)
+
+
+async def commit_return(transport: Transport, operations: Sequence[Operation]) -> None:
+    """Commit a batch that may include a `returned_row`, and log it if that job has failed permanently."""
     await transport.commit(batch_of(operations))
+    for row in operations:
+        if isinstance(row, Put) and row.table == FAILED:
+            queue, job_id = split_key(row.key)
+            message = "job %s of the queue %r failed permanently in attempt %d: %s; see `neumann-admin jobs`"
+            log.warning(message, job_id, queue, row.value["attempts"], row.value["error"])
 
 
 def returned_row(queue: str, job_id: str, taken: dict[str, Any], error: str, failed_ns: int) -> Put:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from neumann.client import arguments, find, leading, locks, protection, reads, transaction, watch, writes
 from neumann.client.arguments import text
 from neumann.client.held import Held
+from neumann.client.jobs import V
 from neumann.client.lifetime import keeping
 from neumann.client.models import M
 from neumann.client.queue import Queue
@@ -580,19 +581,20 @@ class Store:
         """
         return Table(self, name, model)
 
-    def queue(self, name: str) -> Queue:
+    def queue(self, name: str, model: type[V] | None = None) -> Queue[V]:
         """Use a job queue. It needs no setup.
 
         Args:
             name: The name of the queue.
+            model: A dataclass or a pydantic model for the values of its jobs.
 
         Returns:
             The queue.
 
         Raises:
-            BadInput: The name is empty, or longer than 255 bytes.
+            BadInput: The name is empty or longer than 255 bytes, or the model is of another kind.
         """
-        return Queue(self.transport, name)
+        return Queue(self.transport, name, model)
 
     def lock(
         self, name: str, *, ttl: float = 10.0, wait_s: float | None = None

@@ -12,7 +12,7 @@ from neumann.client.attempt_reads import Find, Scan
 from neumann.client.context import Context
 from neumann.client.find import build_query
 from neumann.client.held import Held
-from neumann.client.jobs import Job, lease_lost, new_job, queue_name
+from neumann.client.jobs import Job, V, job_codec, lease_lost, new_job, queue_name
 from neumann.client.models import Codec, M, TypedRow
 from neumann.client.own_writes import Write
 from neumann.client.retries import Attempts
@@ -96,19 +96,20 @@ class BaseTransaction:
         """
         self._attempt.write(text("table", table), text("key", key), Write(None))
 
-    def queue(self, name: str) -> TransactionQueue:
+    def queue(self, name: str, model: type[V] | None = None) -> TransactionQueue[V]:
         """Use a queue whose new jobs are added at the commit.
 
         Args:
             name: The name of the queue.
+            model: A dataclass or a pydantic model for the values of its jobs.
 
         Returns:
             The queue.
 
         Raises:
-            BadInput: The name is empty, or longer than 255 bytes.
+            BadInput: The name is empty or longer than 255 bytes, or the model is of another kind.
         """
-        return TransactionQueue(self, self._attempt.transport.context, name)
+        return TransactionQueue(self, self._attempt.transport.context, name, model)
 
     def complete(self, job: Job) -> None:
         """Finish a job at the commit, so that this transaction takes effect once for it.
@@ -116,14 +117,17 @@ class BaseTransaction:
         If this delivery has lost its lease, `transact` raises LockLost and writes nothing.
 
         Args:
-            job: What the block of a queue's `take` got.
+            job: What the block of a queue's `take`, or the handler of its `work`, got.
 
         Raises:
-            BadInput: The job does not come from `take`.
+            BadInput: The job does not come from `take` or `work`, or is a copy.
+            LockLost: The lease is already known to be lost.
             RefusedByState: The transaction has ended.
         """
         if not isinstance(job, Job) or job.claim is None:
             raise BadInput(f"job must be what the block of a queue's take gets, not {job!r:.80}")
+        if job.claim.has_lapsed:
+            raise lease_lost(job)
         lease = job.claim.lease
         self._attempt.fence(lease.table, lease.key, lease.revision, lease_lost(job))
         for row in job.claim.removal():
@@ -131,28 +135,31 @@ class BaseTransaction:
         self._attempt.completed.append(job.claim)
 
 
-class TransactionQueue:
+class TransactionQueue(Generic[V]):
     """A queue in a transaction; `tx.queue` returns it."""
 
-    def __init__(self, tx: BaseTransaction, context: Context, name: str) -> None:
+    def __init__(self, tx: BaseTransaction, context: Context, name: str, model: type[V] | None) -> None:
         self._context = context
         self._tx = tx
         self.name = queue_name(name)
+        self._codec = job_codec(self.name, model)
 
-    def put(self, value: Any, delay_s: float = 0) -> str:
+    def put(self, value: V, delay_s: float = 0) -> str:
         """Add a job at the commit.
 
         Args:
-            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
+                bytes, or a list or dict of these.
             delay_s: The job is due this many seconds after this call.
 
         Returns:
             The id of the job.
 
         Raises:
+            ModelMismatch: The value does not fit the model.
             RefusedByState: The transaction has ended.
         """
-        job_id, row = new_job(self._context, self.name, value, delay_s)
+        job_id, row = new_job(self._context, self.name, value, delay_s, codec=self._codec)
         self._tx.put(row.table, row.key, row.value)
         return job_id
 

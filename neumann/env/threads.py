@@ -7,7 +7,9 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from contextvars import copy_context
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from neumann.errors import Unavailable
@@ -41,6 +43,49 @@ def start_thread(thread: threading.Thread) -> None:
             f"can't start the thread {thread.name}: {error}",
             remedy="raise the limit on processes (ulimit -u), and use the store before the program exits",
         ) from error
+
+
+class CallThread:
+    """A thread that runs the application's blocking functions for one task, one at a time.
+
+    Unlike an executor, it still works after the main thread has returned, and never delays the exit."""
+
+    def __init__(self, name: str) -> None:
+        self.is_busy = False
+        self._name = name
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+
+    def start(self) -> None:
+        start_thread(threading.Thread(target=self._serve, name=self._name, daemon=True))
+
+    def close(self) -> None:
+        """End the thread after its current call, without waiting."""
+        self._calls.put(None)
+
+    async def call(self, function: Callable[[], T]) -> T:
+        """Return the function's result. After a cancellation, it continues, and `is_busy` stays true."""
+        loop = asyncio.get_running_loop()
+        context = copy_context()
+        finished = asyncio.Event()
+        outcome: Future[T] = Future()  # A future of asyncio would reject StopIteration.
+
+        def run() -> None:
+            try:
+                outcome.set_result(context.run(function))
+            except BaseException as error:
+                outcome.set_exception(error)
+            with suppress(RuntimeError):  # The loop is closed, so no task waits for the outcome.
+                loop.call_soon_threadsafe(finished.set)
+
+        self.is_busy = True
+        self._calls.put(run)
+        await finished.wait()
+        self.is_busy = False
+        return outcome.result()
+
+    def _serve(self) -> None:
+        while (run := self._calls.get()) is not None:
+            run()
 
 
 class Bridge:

@@ -10,6 +10,7 @@ DUE = "neumann_jobs_due"
 TAKEN = "neumann_jobs_taken"
 LEASES = "neumann_jobs_leases"
 FAILED = "neumann_jobs_failed"
+UNIQUE = "neumann_jobs_unique"
 ERROR_BYTES_MAX = 500
 _TIMER_SUFFIX = key("timer")
 

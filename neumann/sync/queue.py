@@ -3,50 +3,63 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Generic
 
+from neumann.client import arguments
 from neumann.client.delivery import Delivery
-from neumann.client.jobs import Job, queue_name
+from neumann.client.jobs import Job, V, job_codec, queue_name
 from neumann.client.queue import Queue
+from neumann.client.worker import Event, Worker, check_handler, is_async
+from neumann.errors import BadInput, Unavailable
 from neumann.sync.transport import BlockingTransport, finish
 
 
-class SyncQueue:
+class SyncQueue(Generic[V]):
     """Jobs that are delivered at least once, oldest due first. `neumann.sync.Store.queue` returns it."""
 
-    def __init__(self, transport: Callable[[], BlockingTransport], name: str) -> None:
+    def __init__(
+        self, transport: Callable[[], BlockingTransport], name: str, model: type[V] | None = None
+    ) -> None:
         self.name = queue_name(name)
+        self._model = model
+        self._codec = job_codec(self.name, model)
         self._transport = transport  # A store that is opened again has a new one.
 
     @property
-    def _queue(self) -> Queue:
-        return Queue(self._transport(), self.name)
+    def _queue(self) -> Queue[V]:
+        return Queue(self._transport(), self.name, self._model)
 
-    def put(self, value: Any, delay_s: float = 0) -> str:
+    def put(self, value: V, delay_s: float = 0, *, unique: str | None = None, unique_s: float = 3600) -> str:
         """Add a job.
 
         Args:
-            value: None, a boolean, a number, a string, bytes, or a list or dict of these.
+            value: An instance of the queue's model. Without a model: None, a boolean, a number, a string,
+                bytes, or a list or dict of these.
             delay_s: The job is due this many seconds after this call.
+            unique: Add nothing if this key is in use in this queue, even if its job is already done.
+            unique_s: For how many seconds the key is in use, from the call that adds its job.
 
         Returns:
-            The id of the job.
+            The id of the job. If `unique` was in use, the id of the first job with that key.
 
         Raises:
-            TooLarge: The value exceeds its limit.
+            ModelMismatch: The value does not fit the model.
+            TooLarge: The value or the key exceeds its limit.
             Unavailable: The store is closed, or cannot write now. Nothing was written.
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
-        return finish(self._queue.put(value, delay_s))
+        return finish(self._queue.put(value, delay_s, unique=unique, unique_s=unique_s))
 
     @contextmanager
     def take(
         self, lease_s: float = 30, wait_s: float | None = None, *, attempts_max: int = 5, backoff_s: float = 1
-    ) -> Iterator[Job]:
+    ) -> Iterator[Job[V]]:
         """Wait for a job, and renew its lease while the block runs.
 
         The job is done when the block ends. After an exception or a lost lease, it is delivered again.
+        A job that does not fit the queue's model is logged and skipped, which uses one of its attempts.
 
         Args:
             lease_s: The job returns this many seconds after its worker has died. At least 1.
@@ -69,16 +82,70 @@ class SyncQueue:
             ```
         """
         transport = self._transport()
-        handle = transport.lifetime()
-        delivery = Delivery(transport.inner, self.name, lease_s, wait_s, attempts_max, backoff_s, handle)
+        delivery = self._delivery(transport, lease_s, wait_s, attempts_max, backoff_s)
         with transport.leasing(delivery.begin, delivery.end) as job:
             yield job
+
+    def work(
+        self,
+        handler: Callable[[Job[V]], object],
+        concurrency: int = 1,
+        grace_s: float = 20,
+        stop: Event | None = None,
+        *,
+        lease_s: float = 30,
+        attempts_max: int = 5,
+        backoff_s: float = 1,
+    ) -> None:
+        """Call `handler(job)` for each job, until Ctrl-C is pressed or `stop` is set.
+
+        A job is done when its handler returns. An exception is logged with its traceback, and uses an
+        attempt. The worker outlasts outages.
+
+        To shut down, it takes no more jobs, and waits up to `grace_s` for the running ones.
+        Handlers that still run then continue, and keep their leases until they return or the store is closed.
+
+        Args:
+            handler: A function that is not async. It runs in one of `concurrency` threads.
+            concurrency: How many jobs may run at a time.
+            grace_s: How many seconds a shutdown waits for running handlers. `math.inf` has no limit.
+            stop: An event of `threading` or `multiprocessing`. Once it is set, `work` shuts down and returns.
+            lease_s: A job returns this many seconds after its worker has died. At least 1.
+            attempts_max: After this many failed deliveries, a job moves to `failed`.
+            backoff_s: The seconds before the second delivery. They double for each further one.
+
+        Raises:
+            BadInput: An argument is invalid. No job was taken.
+            Unavailable: The store was closed.
+            NeumannError: The store reported another permanent error, such as Unauthorized.
+
+        Example:
+            ```python
+            db.queue("mail", Mail).work(send, concurrency=8)
+            ```
+        """
+        check_handler(handler)
+        if is_async(handler):
+            raise BadInput(
+                "the handler must not be async", remedy="define it with def, or use an async store"
+            )
+        transport = self._transport()
+        new_delivery = partial(self._delivery, transport, lease_s, None, attempts_max, backoff_s)
+        call = partial(arguments.call_plain, handler)
+        worker = Worker(transport.inner, transport.lifetime(), new_delivery, call, concurrency, grace_s, stop)
+        transport.runner.start(needs_leader=False)  # The worker also outlasts an outage at its start.
+        try:
+            transport.wait(worker.run())
+        except BaseException:  # A signal cancels `run`, which then needs its grace period.
+            with suppress(Unavailable):  # The store was closed, which ends the worker.
+                transport.wait(worker.wait_until_ended())
+            raise
 
     def failed(self) -> Iterator[Job]:
         """List the jobs that have used up their attempts.
 
         Yields:
-            Each failed job, with its last `error`.
+            Each failed job, with its last `error`. A value that does not fit the model stays plain.
 
         Raises:
             Unavailable: The store is closed, or did not respond in time.
@@ -114,3 +181,16 @@ class SyncQueue:
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         finish(self._queue.discard(job_id))
+
+    def _delivery(
+        self,
+        transport: BlockingTransport,
+        lease_s: float,
+        wait_s: float | None,
+        attempts_max: int,
+        backoff_s: float,
+    ) -> Delivery:
+        handle = transport.lifetime()
+        return Delivery(
+            transport.inner, self.name, lease_s, wait_s, attempts_max, backoff_s, handle, self._codec
+        )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from neumann import client
 from neumann.client import arguments, find, leading, reads, writes
 from neumann.client.held import Held
+from neumann.client.jobs import V
 from neumann.client.lifetime import keeping
 from neumann.client.locks import Lock
 from neumann.client.models import M
@@ -611,19 +612,20 @@ class Store:
         """
         return SyncTable(self, name, model)
 
-    def queue(self, name: str) -> SyncQueue:
+    def queue(self, name: str, model: type[V] | None = None) -> SyncQueue[V]:
         """Use a job queue. It needs no setup.
 
         Args:
             name: The name of the queue.
+            model: A dataclass or a pydantic model for the values of its jobs.
 
         Returns:
             The queue.
 
         Raises:
-            BadInput: The name is empty, or longer than 255 bytes.
+            BadInput: The name is empty or longer than 255 bytes, or the model is of another kind.
         """
-        return SyncQueue(lambda: self.transport, name)
+        return SyncQueue(lambda: self.transport, name, model)
 
     @contextmanager
     def lock(self, name: str, *, ttl: float = 10.0, wait_s: float | None = None) -> Iterator[Held]:
