@@ -8,11 +8,11 @@ To replicate and back it up, pass `peers` and `protect` to `open`, as fastapi_se
 import asyncio
 import logging
 import os
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 from uuid import UUID, uuid4
 
 from fastapi import FastAPI, HTTPException, Request
@@ -31,6 +31,11 @@ class User:
     credit: int = 0
 
 
+@dataclass
+class Welcome:
+    user_id: UUID
+
+
 db = neumann.open(os.environ["DATA_DIR"], shared=True)
 users = db.table("users", User)
 
@@ -38,11 +43,24 @@ users = db.table("users", User)
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """Closes the store here: uvicorn ends a worker by raising SIGTERM again, so atexit does not run."""
-    async with db, asyncio.TaskGroup() as group:
-        tasks = group.create_task(welcome_users()), group.create_task(db.lead("census", count_users))
+    async with db:
+        tasks = [
+            asyncio.create_task(db.queue("welcome", Welcome).work(welcome, concurrency=4)),
+            asyncio.create_task(db.lead("census", count_users)),
+        ]
+        for task in tasks:
+            task.add_done_callback(exit_if_failed)
         yield
         for task in tasks:
             task.cancel()
+        await asyncio.wait(tasks)  # Running jobs get their grace period before the store closes.
+
+
+def exit_if_failed(task: asyncio.Task[None]) -> None:
+    """Only a permanent error ends a background task. Exit then, so that the process is restarted."""
+    if not task.cancelled():
+        log.critical("a background task has ended", exc_info=task.exception())
+        signal.raise_signal(signal.SIGTERM)
 
 
 app = FastAPI(lifespan=lifespan)
@@ -59,7 +77,7 @@ async def sign_up(email: str, request: Request) -> User:
         if [row async for row in table.find({"email": email}, limit=1)]:
             raise HTTPException(409, "this address is taken")
         table.put(str(user.id), user)
-        tx.queue("welcome").put(str(user.id))
+        tx.queue("welcome", Welcome).put(Welcome(user.id))
 
     await db.transact(create)
     return user
@@ -80,29 +98,25 @@ async def newest_users(after: str = "", limit: int = 20) -> Page:
     return Page([row.value for row in rows], rows[-1].key if rows else "")
 
 
-async def welcome_users() -> None:
+async def welcome(job: neumann.Job[Welcome]) -> None:
     """Runs in every worker. Each user gets the credit once, whichever process dies."""
 
-    async def add_credit(job: neumann.Job, tx: neumann.Transaction) -> None:
+    async def add_credit(tx: neumann.Transaction) -> None:
         table = tx.table("users", User)
-        if row := await table.get(job.value):
+        if row := await table.get(str(job.value.user_id)):
             table.put(row.key, replace(row.value, credit=row.value.credit + 5))
         tx.complete(job)
 
-    while True:
-        try:
-            async with db.queue("welcome").take() as job:
-                await db.transact(partial(add_credit, job))
-        except Exception:
-            log.exception("no credit was confirmed; an unfinished job is delivered again")
-            await asyncio.sleep(1)
+    await db.transact(add_credit)
 
 
 async def count_users(held: neumann.Held) -> None:
-    """Runs in one worker at a time."""
+    """Runs in one worker at a time, and is cancelled if that worker loses the lock."""
     while True:
-        count = await users.count()
-        await db.batch([held.check, neumann.Put("census", "users", count)])
+        try:
+            await db.batch([held.check, neumann.Put("census", "users", await users.count())])
+        except Exception:
+            log.exception("the census failed, and runs again after its interval")
         await asyncio.sleep(float(os.environ.get("CENSUS_S", "60")))
 
 
