@@ -202,7 +202,7 @@ def fence_key(record_key: str) -> str:
 
 
 def is_expiry(command: Command) -> bool:
-    """Whether this is a batch with which a leader expires a row (replica/expiry.py)."""
+    """Whether this is a batch with which a leader expires rows (replica/expiry.py)."""
     try:
         op, _, _, _, session, _, rows = command
         if op != BATCH or session:
@@ -212,10 +212,10 @@ def is_expiry(command: Command) -> bool:
             return False
         if first_op == PUT:
             return not rest and bool(key.endswith(fence_key("")))
-        deletes_record = first_op == DELETE and condition is not None
-        return deletes_record and all(
-            row[0] == DELETE and (row[1] == EXPIRY_TABLE or expiry_key(row[1], row[2]) == key) for row in rest
-        )
+        if condition is None or any(row[0] != DELETE for row in rows):
+            return False
+        records = {row[2] for row in rows if row[1] == EXPIRY_TABLE and row[3] is not None}
+        return all(row[1] == EXPIRY_TABLE or expiry_key(row[1], row[2]) in records for row in rest)
     except (AttributeError, IndexError, TypeError, ValueError):  # a leader writes no malformed command
         return False
 

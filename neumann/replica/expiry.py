@@ -13,9 +13,13 @@ A node that was behind counts from when it caught up: never early, but late.
 The time between a backup and an operator's restore of it does not count. With `restore_if_missing` it does,
 as if the directory had been kept.
 
+Rows that are due together are deleted in batches. A row that is rewritten at the last moment fails its whole
+batch, whose rows are then deleted one by one.
+
 A write that keeps the expiry replaces the record by one that names the first record as its origin, and the
-time counts from there. A stream of such writes would fail every conditional delete. So the leader first
-writes a fence, whose absence they require. The fence expires by itself, in case the leader fails.
+time counts from there. A stream of such writes would fail every conditional delete. So before it deletes such
+a row alone, the leader writes a fence, whose absence they require. The fence expires by itself, in case the
+leader fails.
 
 In memory are the records of the next ten minutes. The table is read again before that is over, and when many
 records in memory were replaced by later ones.
@@ -46,6 +50,8 @@ log = logging.getLogger(__name__)
 _SECOND_NS = 1_000_000_000
 _PAGE_ROWS = 1000
 _AT_ONCE = 1000
+_BATCH_ROWS = 100
+_OPERATIONS_PER_ROW_MAX = 3
 _AGAIN_NS = _SECOND_NS
 """When to try again what was refused, as during a pause of writes."""
 _AHEAD_NS = 600 * _SECOND_NS
@@ -62,6 +68,33 @@ class _Due(NamedTuple):
     at_ns: int
     address: str
     revision: int
+
+
+class _Deletion(NamedTuple):
+    """The operations that expire one row, and the key of its fence if writes have kept its expiry."""
+
+    due: _Due
+    operations: _Operations
+    fence: str | None
+
+
+def _deletion(view: View, due: _Due) -> _Deletion | None:
+    """How to expire a row, unless its record is gone or was replaced by one with another origin.
+
+    `command.is_expiry` must recognize these operations."""
+    packed, revision, _ = view.get(due.address) or (None, 0, 0)
+    record = command.read_expiry_record(packed)
+    if record is None or due.revision not in (revision, record.origin and record.origin[0]):
+        return None
+    _, key = command.split_row_key(due.address)
+    operations: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
+    fence = command.fence_key(key) if record.origin else None
+    if fence is not None:
+        operations.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
+    value, row_revision, _ = view.get(row_key(record.table, record.key)) or (None, 0, 0)
+    if value is not None and row_revision == (record.revision or revision):
+        operations.append((command.DELETE, record.table, record.key, (REVISION, row_revision), None))
+    return _Deletion(due, operations, fence)
 
 
 class Expiry:
@@ -87,7 +120,7 @@ class Expiry:
         self._log_ahead_ns: int | None = None
         self._due: list[_Due] = []
         self._due_max = _REPLACED_MAX
-        self._sent: dict[int, tuple[_Due | None, _Operations]] = {}
+        self._sent: dict[int, list[_Deletion]] = {}
         self._next_id = 0
         self._read_at_ns = 0
         self._is_reading = False
@@ -202,11 +235,14 @@ class Expiry:
         """Delete the rows whose record is still the same, or continues it."""
         self._is_reading = True
         term = self._context.raft.term
+        view = self._context.store.view()
 
-        def read() -> list[Version | None]:
-            return [self._context.store.get(each.address) for each in ripe]
+        def read() -> list[_Deletion]:
+            # A record that keeps an expiry can be due twice: by its own revision and by its origin.
+            deletions = {due.address: deletion for due in ripe if (deletion := _deletion(view, due))}
+            return list(deletions.values())
 
-        def done(versions: list[Version | None], error: BaseException | None) -> None:
+        def done(deletions: list[_Deletion], error: BaseException | None) -> None:
             if self._context.raft.term != term:
                 return
             if error is not None:
@@ -215,52 +251,55 @@ class Expiry:
                     self._try_again(each)
                 return
             self._end_reading()
-            for each, version in zip(ripe, versions, strict=True):
-                record = command.read_expiry_record(version[0]) if version is not None else None
-                if version and record and each.revision in (version[1], record.origin and record.origin[0]):
-                    self._expire(each, record, version[1])
+            rows_max = self._context.config.limits.batch_rows_max // _OPERATIONS_PER_ROW_MAX
+            size = max(1, min(_BATCH_ROWS, rows_max))
+            for start in range(0, len(deletions), size):
+                self._expire(deletions[start : start + size])
 
         self._repair.submit(self._context.io_threads.read, read, done)
 
     # --- deletes ---------------------------------------------------------------------------------
 
-    def _expire(self, due: _Due, record: command.Expiring, revision: int) -> None:
-        """Delete a row and its record, which has this revision. `command.is_expiry` knows these batches."""
-        _, _, key = due.address.partition(command.SEPARATOR)
-        cleanup: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
-        if record.origin is not None:
-            fence = command.fence_key(key)
+    def _expire(self, deletions: list[_Deletion]) -> None:
+        """Send one batch. Fences wait until a row is sent alone, because most rows are no longer written."""
+        if len(deletions) == 1 and (fence := deletions[0].fence):
             *_, own_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
-            self._submit(None, [(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
-            cleanup.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
-        row = command.DELETE, record.table, record.key, (REVISION, record.revision or revision), None
-        self._submit(due, [*cleanup, row], cleanup)
+            self._submit([(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
+        self._submit([operation for deletion in deletions for operation in deletion.operations], deletions)
 
-    def _submit(self, due: _Due | None, batch: _Operations, otherwise: _Operations) -> None:
-        """Send `batch`, and `otherwise` if a condition of it fails."""
+    def _submit(self, batch: _Operations, deletions: list[_Deletion]) -> None:
         self._next_id += 1
-        self._sent[self._next_id] = due, otherwise
-        self._proposer.submit(self, (self._next_id,), (command.encode_batch(batch),))
+        self._sent[self._next_id] = deletions
+        try:
+            encoded = command.encode_batch(batch)
+        except TooLarge as error:
+            self.failed((self._next_id,), error)
+        else:
+            self._proposer.submit(self, (self._next_id,), (encoded,))
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        """A condition that failed means that the row was written again, and perhaps its record too."""
+        """A condition that failed means that a row was written again, and perhaps its record too."""
         for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
-            due, otherwise = self._sent.pop(each, (None, []))
-            if due is None or outcome == Outcome.APPLIED:
+            deletions = self._sent.pop(each, [])
+            if outcome == Outcome.APPLIED:
                 continue
-            if outcome != Outcome.CONDITION_FAILED:  # as by a pause of writes
-                self._try_again(due)
-            elif otherwise:
-                self._submit(due, otherwise, [])
-            else:  # the new record may continue this one
-                heapq.heappush(self._due, due)
+            for deletion in deletions:
+                if outcome != Outcome.CONDITION_FAILED:  # as by a pause of writes
+                    self._try_again(deletion.due)
+                elif len(deletions) > 1:
+                    self._expire([deletion])
+                else:  # the record may be left over, or a new one may continue it
+                    heapq.heappush(self._due, deletion.due)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """If this node leads no more, the next leader does it. What names no row is left alone."""
+        """If this node leads no more, the next leader does it. A row whose delete is invalid is left alone."""
         for each in ids:
-            due, _ = self._sent.pop(each, (None, []))
-            if due is not None and not isinstance(error, BadInput | TooLarge):
-                self._try_again(due)
+            deletions = self._sent.pop(each, [])
+            for deletion in deletions:
+                if not isinstance(error, BadInput | TooLarge):
+                    self._try_again(deletion.due)
+                elif len(deletions) > 1:
+                    self._expire([deletion])
 
     def _try_again(self, due: _Due) -> None:
         heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))

@@ -38,7 +38,7 @@ def is_of_the_leader(command: bytes) -> bool:
 
 
 class Expiry:
-    """Looks at each committed frame once. `deletes` counts the rows that expired."""
+    """Looks at each committed frame once. `deletes` counts the records that expired."""
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
@@ -72,10 +72,10 @@ class Expiry:
         self._frames_seen = len(frames)
 
     def _applied(self, index: int, operations: Any, now_s: float, header: FrameHeader) -> None:
-        for position, (op, table, key, condition, _) in enumerate(operations):
+        for op, table, key, condition, _ in operations:
             if table == EXPIRY_TABLE and op == PUT:
                 self._written[index] = now_s, header
-            elif table == EXPIRY_TABLE and position == 0 and len(operations) > 1:
+            elif table == EXPIRY_TABLE and condition and operations[0][1] == EXPIRY_TABLE:
                 record = self._committed.model.value_at((table, key), condition[1])
                 assert record is not None
                 row = msgpack.unpackb(record)
