@@ -3,7 +3,7 @@
     <data_dir>/
       lock                          flock of the running server, or of a tool that changes the directory
       raft/                         what is only this node's, and the log
-        identity  vote  sync-mark  restored  diverged  archived  skipped  <timeline>.history
+        identity  vote  sync-mark  restored  diverged  archived  skipped  expiry  <timeline>.history
         wal/<timeline>-<first index>.wal
         snapshots/<index>-<term>/   published: manifest and <digest>.table, hard links
         snapshots/latest            relative link to the newest
@@ -43,6 +43,7 @@ RESTORED = "restored"
 DIVERGED = "diverged"
 ARCHIVED = "archived"
 SKIPPED = "skipped"
+EXPIRY = "expiry"
 MANIFEST = "manifest"
 RESTORE_JOURNAL = "restore.journal"
 SCRATCH = "scratch"
@@ -168,6 +169,7 @@ class Paths:
         "archived",
         "aside",
         "diverged",
+        "expiry",
         "identity",
         "journal",
         "lock",
@@ -201,3 +203,4 @@ class Paths:
         self.diverged = f"{self.raft}/{DIVERGED}"
         self.archived = f"{self.raft}/{ARCHIVED}"
         self.skipped = f"{self.raft}/{SKIPPED}"
+        self.expiry = f"{self.raft}/{EXPIRY}"

@@ -22,7 +22,9 @@ a row alone, the leader writes a fence, whose absence they require. The fence ex
 leader fails.
 
 In memory are the records of the next ten minutes. The table is read again before that is over, and when many
-records in memory were replaced by later ones.
+records in memory were replaced by later ones. A node without ports deletes overdue rows before it serves, so
+it starts from a note instead (expiry_note.py). Later passes never use the note, because its log times say
+nothing about the monotonic clock.
 """
 
 from __future__ import annotations
@@ -35,10 +37,12 @@ from typing import NamedTuple
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, REVISION, row_key, table_end
+from neumann.format.expiry_note import Lifetime, Note, lifetime_of
 from neumann.format.history import History
 from neumann.machine.outcome import Outcome
 from neumann.replica.applier import Applier
 from neumann.replica.context import Context
+from neumann.replica.expiry_note import NoteFile
 from neumann.replica.log_time import LogTime
 from neumann.replica.proposer import Proposer
 from neumann.replica.repair import Repair
@@ -126,6 +130,13 @@ class Expiry:
         self._is_reading = False
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
         self._has_failed = False
+        self._note_file = NoteFile(context, history) if self._is_portless else None
+        self._has_tried_note = False
+
+    def flushed(self) -> None:
+        """The store has adopted the next manifest."""
+        if self._note_file is not None:
+            self._note_file.flushed()
 
     def became_leader(self) -> None:
         """Forget what an earlier leadership knew."""
@@ -141,8 +152,7 @@ class Expiry:
         if self._is_reading or self._context.write_gate() is not None:
             return
         if now_ns >= self._read_at_ns or len(self._due) > self._due_max:
-            self._is_reading = True
-            self._read_table(self._context.store.view(), self._applier.applied_index, [], "")
+            self._begin_reading()
             return
         ripe: list[_Due] = []
         while self._due and self._due[0].at_ns <= now_ns and len(ripe) < _AT_ONCE:
@@ -174,8 +184,37 @@ class Expiry:
 
     # --- reading, in an I/O thread ---------------------------------------------------------------
 
-    def _read_table(self, view: View, index: int, due_rows: list[_Due], after: str) -> None:
-        """Read the records as they were at `index`, page by page, and keep those of the next minutes."""
+    def _begin_reading(self) -> None:
+        self._is_reading = True
+        if self._note_file is not None:
+            if not self._has_tried_note:
+                self._read_note(self._note_file)
+                return
+            self._note_file.begin_pass()
+        self._read_table(self._context.store.view(), Note(self._applier.applied_index), [], "")
+
+    def _read_note(self, note_file: NoteFile) -> None:
+        """Take the records of the next minutes from the note, and postpone the first pass over the table."""
+        self._has_tried_note = True
+        term = self._context.raft.term
+
+        def done(note: Note | None) -> None:
+            if self._context.raft.term != term:
+                return
+            self._end_reading()
+            now_ns = self._clock.elapsed_ns()
+            log_now_ns = now_ns + self._log_ahead(now_ns)
+            if note is None or note.horizon_ns <= log_now_ns:
+                return
+            for address, lifetime in note.lifetimes.items():
+                if lifetime[0] <= log_now_ns + _AHEAD_NS:
+                    heapq.heappush(self._due, self._due_of(address, lifetime, now_ns))
+            self._read_at_ns = now_ns + min(_AHEAD_NS, note.horizon_ns - log_now_ns) // 2
+
+        note_file.read(self._applier.applied_index, done)
+
+    def _read_table(self, view: View, note: Note, due_rows: list[_Due], after: str) -> None:
+        """Read the records as they were at `note.index`, page by page, and keep those of the next minutes."""
         term = self._context.raft.term
         start = row_key(EXPIRY_TABLE, after)
 
@@ -185,39 +224,48 @@ class Expiry:
             if error is not None:
                 self._failed_to_read(error)
                 self._read_at_ns = self._clock.elapsed_ns() + _AGAIN_NS
+                self._end_pass(None)
                 return
             now_ns = self._clock.elapsed_ns()
-            dues = (self._due_of(address, version, now_ns) for address, version in rows)
-            due_rows.extend(due for due in dues if due is not None and due.at_ns <= now_ns + _AHEAD_NS)
+            for address, version in rows:
+                if lifetime := lifetime_of(version, self._history):
+                    note.put(address, lifetime)
+                    due = self._due_of(address, lifetime, now_ns)
+                    if due.at_ns <= now_ns + _AHEAD_NS:
+                        due_rows.append(due)
             if len(rows) == _PAGE_ROWS:
                 _, _, last = rows[-1][0].partition(command.SEPARATOR)
-                self._read_table(view, index, due_rows, last + "\0")
+                self._read_table(view, note, due_rows, last + "\0")
                 return
             self._end_reading()
-            self._due = due_rows + [due for due in self._due if due.revision > index]
+            self._due = due_rows + [due for due in self._due if due.revision > note.index]
             heapq.heapify(self._due)
             self._due_max = 2 * len(self._due) + _REPLACED_MAX
             self._read_at_ns = now_ns + _AHEAD_NS // 2
+            self._end_pass(note)
 
         def read() -> _Rows:
             return view.scan(start, table_end(EXPIRY_TABLE), _PAGE_ROWS)
 
         self._repair.submit(self._context.io_threads.read, read, done)
 
-    def _due_of(self, address: str, version: Version, now_ns: int) -> _Due | None:
+    def _end_pass(self, note: Note | None) -> None:
+        if self._note_file is not None:
+            self._note_file.end_pass(note)
+
+    def _log_ahead(self, now_ns: int) -> int:
+        """Log time minus monotonic time. Clock steps after the first call are ignored."""
+        if self._log_ahead_ns is None:
+            self._log_ahead_ns = self._log_time.now_ns() - now_ns
+        return self._log_ahead_ns
+
+    def _due_of(self, address: str, lifetime: Lifetime, now_ns: int) -> _Due:
         """When the row of this record expires."""
-        packed, revision, written_ns = version
-        record = command.read_expiry_record(packed)
-        if record is None:
-            return None
-        revision, written_ns = record.origin or (revision, written_ns)
-        has_ns = round(record.seconds * _SECOND_NS)
+        log_ends_ns, revision, has_ns = lifetime
         applied_ns = now_ns - self._applier.ages.of(revision, now_ns)
         if revision > self._start_index:
             return _Due(applied_ns + has_ns, address, revision)
-        if self._log_ahead_ns is None:  # from now on, a jump of the clocks does not count
-            self._log_ahead_ns = self._log_time.now_ns() - now_ns
-        ends_ns = written_ns + self._history.undone_ns(written_ns) + has_ns - self._log_ahead_ns
+        ends_ns = log_ends_ns - self._log_ahead(now_ns)
         if self._is_portless:
             return _Due(ends_ns, address, revision)
         return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
@@ -292,7 +340,7 @@ class Expiry:
                     heapq.heappush(self._due, deletion.due)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """If this node leads no more, the next leader does it. A row whose delete is invalid is left alone."""
+        """If this node leads no more, the next leader does it. An invalid delete is not repeated."""
         for each in ids:
             deletions = self._sent.pop(each, [])
             for deletion in deletions:

@@ -460,6 +460,7 @@ class Replica(Context):
             self.duties.check()
 
     def flushed(self) -> None:
+        self.expiry.flushed()
         self.applier.wake()
         self.proposer.wake()
 

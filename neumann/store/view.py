@@ -122,6 +122,10 @@ class View:
         """
         return self._runs(start, stop, reverse, Reading(blocks_per_read))
 
+    def unflushed(self, start: str, stop: str) -> Iterator[Columns]:
+        """The newest versions in [start, stop) that are in no table file yet, including tombstones."""
+        return merge(self._memtable_runs(start, stop, False), drop_tombstones=False)
+
     def tables(self) -> list[str]:
         """Names of the tables that hold a live row, in order; costs one seek for each table."""
         names: list[str] = []
@@ -142,9 +146,12 @@ class View:
             digest.update(content_bytes(run))
         return digest.digest()
 
-    def _runs(self, start: str, stop: str | None, reverse: bool, reading: Reading) -> Iterator[Columns]:
+    def _memtable_runs(self, start: str, stop: str | None, reverse: bool) -> list[Iterator[Columns]]:
         memtables = [(self._order, self._newest), *((frozen.order, frozen.rows) for frozen in self._frozen)]
-        sources = [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
+        return [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
+
+    def _runs(self, start: str, stop: str | None, reverse: bool, reading: Reading) -> Iterator[Columns]:
+        sources = self._memtable_runs(start, stop, reverse)
         skipping = self._skipping
         if skipping is None:
             sources += [table.chunks(start, stop, reverse, *reading) for table in self._tables]
