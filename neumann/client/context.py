@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
@@ -35,6 +36,7 @@ class Context:
         self.background = Background()
         self.row_turns = RowTurns()
         self.starting_watches: list[Callable[[], Awaitable[int]]] = []
+        self.no_offers_until_s = -math.inf  # Until then, the node counts as too old to offer jobs.
         self._last_ns = 0
         self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()
 

@@ -242,6 +242,8 @@ class LocalTransport(Transport):
         match method, params:
             case "watch", _:  # The limit on watchers applies only to those of other processes.
                 return await self._call(node.watching.read(*params), wait_s=wait_s)
+            case "offer", _:
+                return await self._call(node.offers.offer(*params), wait_s=wait_s)
             case "admin.snapshot", _:  # The default of `timeout_s` does not apply to it.
                 return await self._call(node.snapshot(), OutcomeUnknown)
             case "admin.restore_point", (inputs,):

@@ -26,6 +26,7 @@ from neumann.node.finding import Finding
 from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
 from neumann.node.life_cycle import LifeCycle
 from neumann.node.log_reads import RestorePoints
+from neumann.node.offers import Offers
 from neumann.node.queries import LocalReads, Queries, ScanPage, Scans
 from neumann.node.rejoin import Departure
 from neumann.node.transactions import Transactions
@@ -60,6 +61,7 @@ class Node:
         self.views = Views(self._reads, self.scans)
         self.watching = Watching(self._reads, host.config.limits)
         self.transactions = Transactions(self._reads, self.get)
+        self.offers = Offers(self._reads, self.scans, self.watching.calls, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
         self.admin = Admin(
             host, life_cycle.rejoin, self._leader_calls, self.scans, self.counts, self._restore_points
@@ -187,6 +189,8 @@ class Node:
                 return await self.finding.respond(method, params)
             case "view.open" | "view.get" | "view.scan" | "view.find" | "view.close", _:
                 return await self.views.respond(method, params)
+            case "offer" | "withdraw", _:
+                return await self.offers.respond(method, params)
             case "watch", _:
                 return await self.watching.respond(params)
             case "query", (

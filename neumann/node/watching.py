@@ -45,7 +45,7 @@ class Watching:
 
     def __init__(self, reads: LocalReads, limits: LimitsConfig) -> None:
         self.streams = Slots(limits.streams_max, "streams_max")
-        self._calls = Slots(limits.watchers_max, "watchers_max")
+        self.calls = Slots(limits.watchers_max, "watchers_max")
         self._reads = reads
 
     async def respond(self, params: Sequence[Any]) -> Page:
@@ -60,7 +60,7 @@ class Watching:
             ):
                 if since is None:  # it does not wait, and a client's writes may be waiting for it
                     return await self.read(table, prefix, since, wait_s, timeline)
-                with self._calls.take():
+                with self.calls.take():
                     return await self.read(table, prefix, since, wait_s, timeline)
         raise BadInput(
             "the params of watch are table, prefix, since or nil, seconds, and timeline or an empty text"

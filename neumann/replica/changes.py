@@ -193,12 +193,14 @@ class RecentChanges:
         if wait_s > 0:
             await asyncio.sleep(wait_s)
 
-    async def wait(self, table: str, prefix: str, after: int, wait_s: float) -> int:
+    async def wait(
+        self, table: str, prefix: str, after: int, wait_s: float, woken: asyncio.Future[None] | None = None
+    ) -> int:
         """Wait until such a row may have changed, for so long. The caller has read up to `after`; returns the
-        index up to which there is nothing more for it."""
+        index up to which there is nothing more for it. The caller can end the wait early through `woken`."""
         if not self._waiting:
             self._looked_through = self.applied
-        waiting = _Waiting(table, prefix, asyncio.get_running_loop().create_future())
+        waiting = _Waiting(table, prefix, woken or asyncio.get_running_loop().create_future())
         self._waiting[waiting] = None
         try:
             await asyncio.wait((waiting.woken,), timeout=wait_s)

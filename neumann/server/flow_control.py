@@ -36,7 +36,7 @@ _LARGE_READS = (
     "snapshot.read",
     "table.read",
 )
-"""The methods besides `watch` that change nothing and may have a large result."""
+"""The methods besides `watch` and `offer` that change nothing and may have a large result."""
 
 _FULL_BYTES = 4 * 1024 * 1024
 _BACKLOG_BYTES_MAX = 16 * 1024 * 1024
@@ -100,6 +100,8 @@ class FlowControl:
         """Perform a request, and return its result at a time when it may be sent. A read may run twice."""
         if method == "watch":
             return await self._watch(params)
+        if method == "offer":
+            return await self._offer(params)
         if method not in _LARGE_READS:
             return await perform(method, params)
         was_full = self._connection.is_full
@@ -123,6 +125,16 @@ class FlowControl:
         del page
         table, prefix, since, _, timeline = params
         return await self._read_in_turn(lambda: self._node.watching.read(table, prefix, since, 0, timeline))
+
+    async def _offer(self, params: Sequence[Any]) -> Any:
+        """As `_watch`. The row goes to another worker while this one does not read."""
+        offer = await self._node.call("offer", params)
+        if not (offer and self._connection.is_full):
+            return offer
+        del offer
+        queue, ticket, _, now_ns = params
+        await self._node.call("withdraw", (queue, ticket, ""))
+        return await self._read_in_turn(lambda: self._node.offers.offer(queue, ticket, 0, now_ns))
 
     # --- gets ------------------------------------------------------------------------------------
 

@@ -230,13 +230,13 @@ async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up():
         unused.bind(("127.0.0.1", 0))
         db, counts = neumann.connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout_s=0.2), Counter()
         db.transport.known_level = EXPIRY_LEVEL  # as if it had been connected before the outage
-        for name in ("scan", "read"):
+        for name in ("offer", "read"):
             count_calls(db, name, counts)
         calls = [call for _ in range(10) for call in (drain(db.queue("q")), db.increment("t", "k"))]
         errors = await asyncio.gather(*calls, return_exceptions=True)
         await db.close()
     assert {type(error) for error in errors} == {Unavailable}
-    assert counts == {"scan": 2, "read": 2}
+    assert counts == {"offer": 10, "read": 2}  # The first requests of workers run concurrently.
 
 
 async def test_workers_of_one_store_do_not_collide(db):
@@ -293,7 +293,7 @@ def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
 
 async def test_an_idle_worker_does_not_poll(db):
     counts = Counter()
-    for name in ("scan", "watch"):
+    for name in ("offer", "scan", "watch"):
         count_calls(db, name, counts)
     with pytest.raises(TimeoutError):
         async with db.queue("q").take(wait_s=0.5):
@@ -306,7 +306,7 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
     """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
     scans pass over. Those are read in blocks of some 300."""
     queue, counts = db.queue("q"), Counter()
-    for name in ("scan", "read", "commit", "watch"):
+    for name in ("offer", "withdraw", "scan", "read", "commit", "watch"):
         count_calls(db, name, counts)
     counted(monkeypatch, view, "without_tombstones", counts, lambda run: len(run.keys))
     puts = [new_job(db.transport.context, "q", n, 0)[1] for n in range(2 * size)]
@@ -318,9 +318,9 @@ async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypat
         counts.clear()
         async with queue.take(wait_s=0) as job:
             assert job.value == number
-        passed = counts.pop("without_tombstones")
-        assert counts == {"scan": 1, "commit": 2}
-        assert number == size or 0 < passed < 1000  # the first scan finds the tombstones
+        passed = counts.pop("without_tombstones", 0)
+        assert counts == {"offer": 1, "commit": 2}
+        assert passed >= size if number == size else passed < 1000  # the first scan finds the tombstones
 
 
 @pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.slow)])

@@ -47,7 +47,7 @@ from neumann.machine.outcome import Outcome, index_of
 
 ATTEMPT_S = 2.0
 """The timeout of one attempt at a write or a quick request. A dead machine does not close the connection."""
-_QUICK = ("get", "validate", "watch", "view.get", "view.close")
+_QUICK = ("get", "validate", "watch", "offer", "withdraw", "view.get", "view.close")
 _RETRY_S = 0.05
 _NOT_DONE = ("unavailable", "not_leader")
 """Errors that a leader change resolves. All others are raised to the caller."""
@@ -209,6 +209,8 @@ class RpcTransport(Transport):
                     if is_admin and not link.leads:  # A follower forwards it only under its plain name.
                         (inputs,) = params
                         return await link.call(method.removeprefix("admin."), tuple(inputs.values()))
+                    if method == "offer":  # With the time of the first attempt, new jobs would not be due.
+                        params = (*params[:-1], self.context.now_ns())
                     return await link.call(method, params)
             except TimeoutError:
                 if link is not None:

@@ -1,0 +1,190 @@
+"""The node offers each due job to one worker."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack
+
+import pytest
+
+import neumann
+from neumann.client.claiming import Claimer
+from neumann.errors import BackPressure, BadInput
+from neumann.format.jobs import DUE, LEASES, TAKEN
+from neumann.node import offers
+from tests.client.intercepting import intercept
+from tests.client.test_queue import drain
+from tests.support import nodes
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with nodes.cluster(tmp_path, 1) as (running,):
+        yield running.node
+
+
+@pytest.fixture
+async def connect(node):
+    """Opens a client with a connection of its own, as a separate process has."""
+    async with AsyncExitStack() as stack:
+        yield lambda: stack.enter_async_context(neumann.connect(node.config.node.listen, timeout_s=60))
+
+
+@pytest.fixture
+def lasting_offers(monkeypatch):
+    """An offer that is left behind then blocks its job, and none expires on a slow machine."""
+    monkeypatch.setattr(offers, "OFFER_S", 3600)
+
+
+async def take_one(db):
+    async with db.queue("q").take(wait_s=60) as job:
+        return job.value
+
+
+async def until_polling(node, count):
+    while node.watching.calls._taken != count:
+        await asyncio.sleep(0.001)
+
+
+@pytest.mark.usefixtures("lasting_offers")
+async def test_separate_workers_do_not_collide(connect):
+    stores = [await connect() for _ in range(16)]
+    await asyncio.gather(*(stores[number % 16].queue("q").put(number) for number in range(160)))
+    before = await stores[0].index()
+    taken = await asyncio.gather(*(drain(db.queue("q")) for db in stores))
+    assert sorted(value for values in taken for value in values) == list(range(160))
+    assert await stores[0].index() - before <= 2 * 160 + 5
+
+
+async def test_the_idle_workers_of_an_event_loop_need_one_watcher(node, connect):
+    node.watching.calls._most = 1
+    db = await connect()
+    workers = asyncio.gather(*(take_one(db) for _ in range(30)))
+    await until_polling(node, 1)
+    with pytest.raises(BackPressure):
+        await take_one(await connect())
+    with pytest.raises(TimeoutError):
+        async with db.queue("q").take(wait_s=0.05):
+            pass
+    await asyncio.gather(*map(db.queue("q").put, range(30)))
+    assert sorted(await workers) == list(range(30))
+
+
+@pytest.mark.usefixtures("lasting_offers")
+async def test_a_cancelled_take_delays_no_job(node, connect):
+    node.watching.calls._most = 1
+    db = await connect()
+    workers = [asyncio.create_task(take_one(db)) for _ in range(4)]
+    await until_polling(node, 1)
+    for worker in workers[:3]:
+        await asyncio.sleep(0.01)
+        worker.cancel()
+        await asyncio.wait([worker])
+        assert worker.cancelled()
+    await db.queue("q").put(1)
+    assert await workers[3] == 1
+
+
+@pytest.mark.usefixtures("lasting_offers")
+async def test_a_take_that_is_cancelled_as_its_offer_arrives_gives_it_up(connect):
+    async def cancelling(real, *params):
+        assert await real(*params)
+        raise asyncio.CancelledError
+
+    db = await connect()
+    await db.queue("q").put(1)
+    intercept(db, "offer", cancelling)
+    await asyncio.wait([asyncio.create_task(take_one(db))])
+    assert await take_one(await connect()) == 1
+
+
+async def test_a_take_without_a_wait_gets_the_job_of_a_worker_that_hangs(node, connect):
+    db = await connect()
+    await db.queue("q").put(1)
+    assert await node.call("offer", ("q", 7, 0, db.transport.context.now_ns()))
+    assert await drain(db.queue("q")) == [1]
+
+
+@pytest.mark.usefixtures("lasting_offers")
+async def test_a_request_that_is_sent_again_gets_the_same_row(node, connect):
+    db = await connect()
+    await db.queue("q").put(1)
+    params = ("q", 7, 0, db.transport.context.now_ns())
+    assert await node.call("offer", params) == await node.call("offer", params)
+
+
+async def test_a_worker_with_a_slow_clock_delays_no_other(node, connect):
+    slow = asyncio.create_task(node.call("offer", ("q", 7, 60, 0)))
+    db = await connect()
+    worker = asyncio.create_task(take_one(db))
+    await until_polling(node, 2)
+    await db.queue("q").put(1, delay_s=0.01)
+    assert await worker == 1
+    assert slow.cancel()
+
+
+async def test_jobs_keep_their_order_when_more_arrive_than_the_node_remembers(tmp_path, monkeypatch):
+    monkeypatch.setattr("neumann.node.queue_head._FREE_KEYS_MAX", 4)
+    async with neumann.open(tmp_path) as db:
+        for other_writes in (0, 300):
+            assert await drain(db.queue("q")) == []
+            await asyncio.gather(*map(db.queue("q").put, range(20)))
+            await asyncio.gather(*(db.put("other", "key", 1) for _ in range(other_writes)))
+            assert await drain(db.queue("q")) == list(range(20))
+
+
+async def test_a_worker_scans_if_the_node_makes_no_offers(connect):
+    refused = []
+
+    async def unknown(_, *params):
+        refused.append(params)
+        return await scanning.transport.request("offer_of_a_later_release", params)
+
+    scanning = await connect()
+    intercept(scanning, "offer", unknown)
+    db = await connect()
+    await db.put(DUE, neumann.key("q", 1, "malformed"), 7)
+    await db.queue("q").put("late", delay_s=0.1)
+    assert await take_one(scanning) == "late"
+    await asyncio.gather(*map(db.queue("q").put, range(40)))
+    scanned, offered = await asyncio.gather(drain(scanning.queue("q")), drain(db.queue("q")))
+    assert sorted(scanned + offered) == list(range(40))
+    assert len(refused) == 1
+
+
+async def test_rows_that_cannot_be_claimed_are_reported_once_and_kept(tmp_path, caplog):
+    async with neumann.open(tmp_path, value_bytes_max="4 MiB") as db:
+        await db.queue("q").put(bytes(2_000_000))
+        await db.put(DUE, neumann.key("q") + "a key by hand", {})
+        await db.put(DUE, neumann.key("q", 1, "a"), 7)
+        await db.put(DUE, neumann.key("q", 2, "b"), {"value": 1, "attempts": 0, "error": "", "new": 1})
+        await db.put(DUE, neumann.key("q", 3, "c", "timer"), {})
+        kept = [row async for row in db.scan(DUE)]
+    async with neumann.open(tmp_path) as db:
+        for number in range(2):
+            await db.queue("q").put(number)
+            assert await drain(db.queue("q")) == [number]
+        assert [row async for row in db.scan(DUE)] == kept
+    reports = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert all(row.key in report for row, report in zip(kept, reports, strict=True))
+    async with neumann.open(tmp_path, value_bytes_max="4 MiB") as db:
+        assert await drain(db.queue("q")) == [bytes(2_000_000)]
+
+
+async def test_a_dead_workers_job_that_is_too_large_to_return_blocks_no_other(tmp_path):
+    async with neumann.open(tmp_path, value_bytes_max="4 MiB") as db:
+        await db.queue("q").put(bytes(2_000_000))
+        await Claimer(db.transport, "q", 1, {"attempts_max": 5, "backoff_s": 0}, None).next_job(0)
+    async with neumann.open(tmp_path) as db:
+        while LEASES in await db.tables():
+            await asyncio.sleep(0.05)
+        await db.queue("q").put(1)
+        assert await drain(db.queue("q")) == [1]
+        assert {DUE, TAKEN} <= set(await db.tables())
+
+
+async def test_bad_requests_are_refused(node):
+    for params in ((), ("q", 1, -1, 0), ("q", 1, float("nan"), 0), ("q" * 256, 1, 0, 0), ("q", "1", 0, 0)):
+        with pytest.raises(BadInput):
+            await node.call("offer", params)
