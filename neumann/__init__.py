@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
     from neumann.errors import NeumannError
+    from neumann.format.job_states import JobCounts, JobState
     from neumann.format.status import (
         CopyStatus,
         MemberStatus,
@@ -66,13 +67,13 @@ __version__ = "0.5.0"
 __all__ = [
     "BackupInfo", "BackupResult", "Bound", "Change", "Check", "Client", "CopyInfo", "CopyResult",
     "CopyStatus", "Delete", "DeletedBackup", "DrillResult", "EmbeddedStore", "Expiry", "Extend", "Held",
-    "Job", "Listing", "MemberStatus", "NeumannError", "Operation", "Params", "PastState", "PathLike", "Pin",
-    "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue", "Repository",
-    "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange", "RowChanges",
-    "SharedStore", "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable", "SyncTransaction",
-    "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction", "TransactionQueue",
-    "TransactionTable", "TypedRow", "Verdict", "Verification", "Window", "__version__", "connect", "key",
-    "open", "split_key",
+    "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
+    "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
+    "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
+    "RowChanges", "SharedStore", "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable",
+    "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction",
+    "TransactionQueue", "TransactionTable", "TypedRow", "Verdict", "Verification", "Window", "__version__",
+    "connect", "key", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -98,6 +99,7 @@ _EXPORTS = {
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",
     "errors": "NeumannError",
+    "format.job_states": "JobCounts JobState",
     "format.status": (
         "CopyStatus MemberStatus Problem ProtectionStatus RestorableWindow Status StepResult Verdict"
     ),

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Generic
 
-from neumann.client import arguments, reads, writes
+from neumann.client import arguments, backlog, reads, writes
 from neumann.client.delivery import Delivery
 from neumann.client.jobs import Job, V, decode_listed, job_codec, new_job, queue_name
 from neumann.client.rows import Delete, Row
@@ -16,8 +16,9 @@ from neumann.client.unique_jobs import put_unique
 from neumann.client.worker import Event, Worker
 from neumann.errors import ConditionFailed
 from neumann.format import command
+from neumann.format.job_states import JobCounts, JobState
 from neumann.format.jobs import FAILED
-from neumann.format.tuple_keys import key, split_key
+from neumann.format.tuple_keys import key
 
 
 class Queue(Generic[V]):
@@ -135,6 +136,56 @@ class Queue(Generic[V]):
         lifetime = self._transport.lifetime()
         await Worker(self._transport, lifetime, new_delivery, handler, concurrency, grace_s, stop).run()
 
+    async def counts(self) -> JobCounts:
+        """Count the jobs in each state, at one point in time. The node reads all jobs of this queue.
+
+        Returns:
+            The numbers `waiting`, `delayed`, `running` and `failed`, and the age `oldest_waiting_s`.
+
+        Raises:
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return await backlog.counts(self._transport, self.name)
+
+    async def jobs(self, state: JobState) -> AsyncIterator[Job]:
+        """List the jobs in one state, without taking them.
+
+        The jobs are read in pages, so one that changes its state meanwhile may be missed or listed twice.
+
+        Args:
+            state: `"waiting"`, `"delayed"`, `"running"` or `"failed"`, as in `JobCounts`.
+
+        Yields:
+            Each job. Waiting and delayed jobs are ordered by due time, after any whose lease has expired.
+                A value that does not fit the model stays plain.
+
+        Raises:
+            BadInput: There is no such state.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        pages = backlog.JobPages(self._transport, self.name, state)
+        while not pages.is_done:
+            for job in await pages.next_page():
+                yield decode_listed(job, self._codec)
+
+    async def cancel(self, job_id: str) -> bool:
+        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use.
+
+        This scans the queue up to that job, or all of it if there is no such job.
+
+        Args:
+            job_id: The id that `put` returned.
+
+        Returns:
+            True if this call removed the job. False if the job is running, finished or unknown.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return await backlog.cancel(self._transport, self.name, job_id)
+
     async def failed(self) -> AsyncIterator[Job]:
         """List the jobs that have used up their attempts.
 
@@ -144,11 +195,8 @@ class Queue(Generic[V]):
         Raises:
             Unavailable: The store is closed, or did not respond in time.
         """
-        scan = reads.Scan(self._transport, FAILED, prefix=key(self.name), lifetime=self._transport.lifetime())
-        while not scan.is_done:
-            for row in await scan.next_page():
-                _, job_id = split_key(row.key)
-                yield decode_listed(Job(self.name, job_id, **row.value), self._codec)
+        async for job in self.jobs("failed"):
+            yield job
 
     async def retry(self, job_id: str) -> None:
         """Make a failed job due now, and reset its attempts.

@@ -38,12 +38,14 @@ from neumann.node.inputs import (
     check_map,
     timeout,
 )
+from neumann.node.job_counter import JobCounter
 from neumann.node.log_reads import RestorePoints
 from neumann.node.queries import Scans
 from neumann.node.rejoin import Rejoin
 from neumann.replica.replica import Replica
 from neumann.snapshot import listing
 from neumann.snapshot.transfer import CHUNK_BYTES_MAX
+from neumann.store.job_counts import counts_to_json
 
 ANY_NODE, LEADER_ONLY = "op.", "admin."
 """The prefixes of the RPC methods."""
@@ -136,6 +138,7 @@ class Admin:
     leader_calls: LeaderCalls
     scans: Scans
     counts: SnapshotCounts
+    jobs: JobCounter
     restore_points: RestorePoints
     status_parts: list[Callable[[], Result]] = field(default_factory=list)
     """Keys that the layers above the node add to the status."""
@@ -243,6 +246,12 @@ async def get_cluster(admin: Admin, inputs: Inputs) -> Result:
 async def get_stats(admin: Admin, inputs: Inputs) -> Result:
     """The output of neumann-admin stats. The numbers are exact, which costs a scan of the keys."""
     return await admin.scans.stats()
+
+
+@operation("jobs", "read", "GET /admin/jobs", query=[Text("queue")])
+async def get_jobs(admin: Admin, inputs: Inputs) -> Result:
+    """The output of neumann-admin jobs: exact counts for each queue, or for one. It reads all their jobs."""
+    return counts_to_json(await admin.jobs.exact(inputs["queue"]))
 
 
 @operation("scrub_status", "metrics", "GET /admin/verify")

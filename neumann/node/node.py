@@ -24,6 +24,7 @@ from neumann.node.admin import ANY_NODE, LEADER_ONLY, Admin, Result
 from neumann.node.counting import SnapshotCounts
 from neumann.node.finding import Finding
 from neumann.node.forwarding import FORWARDED_WRITE_IF, REQUEST_TIMEOUT_S, ForwardedWrites, LeaderCalls
+from neumann.node.job_counter import JobCounter
 from neumann.node.life_cycle import LifeCycle
 from neumann.node.log_reads import RestorePoints
 from neumann.node.offers import Offers
@@ -57,6 +58,7 @@ class Node:
         self.counts = SnapshotCounts(host)
         self._restore_points = RestorePoints(host.env)
         self.scans = Scans(host.env, self._reads)
+        self.jobs = JobCounter(host, self._reads)
         self.finding = Finding(self._reads, self.scans)
         self.views = Views(self._reads, self.scans)
         self.watching = Watching(self._reads, host.config.limits)
@@ -64,7 +66,13 @@ class Node:
         self.offers = Offers(self._reads, self.scans, self.watching.calls, self.get)
         self._queries = Queries(host.config.limits, host.env, self._reads)
         self.admin = Admin(
-            host, life_cycle.rejoin, self._leader_calls, self.scans, self.counts, self._restore_points
+            host,
+            life_cycle.rejoin,
+            self._leader_calls,
+            self.scans,
+            self.counts,
+            self.jobs,
+            self._restore_points,
         )
 
     @classmethod
@@ -93,7 +101,15 @@ class Node:
         """Stop in order; a leader hands over first. StorageFailed means that the disk failed meanwhile. The
         node has stopped then too, and holds no lock or file any more."""
         self._queries.give_up()
-        parts = (self.views, self.counts, self.scans, self._queries, self._tail_thread, self._restore_points)
+        parts = (
+            self.views,
+            self.counts,
+            self.scans,
+            self.jobs,
+            self._queries,
+            self._tail_thread,
+            self._restore_points,
+        )
         try:
             await end_all(self.host.stop, *(part.close for part in parts))
         except OSError as error:
@@ -204,6 +220,8 @@ class Node:
                 return await self.snapshot(timeout_s)
             case "restore_point", (str() as name,):
                 return await self.restore_point(name)
+            case "job_counts", (str() as queue, int() as now_ns) if queue:
+                return tuple((await self.jobs.exact(queue, now_ns))[queue])
             case "tables", (bool() as stale,):
                 return await self.tables(stale)
             case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
@@ -389,6 +407,7 @@ class Node:
         if self.replica is not None:
             numbers |= status.replica_gauges(self.replica)
             numbers |= status.archive_gauges(self.replica)
+            numbers |= self.jobs.gauges()
             if self.scans.counted_rows is not None:
                 numbers["total_entries"] = self.scans.counted_rows
         return numbers

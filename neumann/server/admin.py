@@ -91,6 +91,7 @@ class AdminRoutes:
     @route("GET", "/metrics", "metrics", returns=PLAIN)
     async def get_metrics(self, request: Request, inputs: Inputs) -> Response:
         """All metrics, in the text format of Prometheus."""
+        await self._node.jobs.refresh()
         text = metrics_text(self._node.gauges() | self._reload.access.gauges(), self._counters)
         return Response(text, "text/plain; version=0.0.4; charset=utf-8")
 

@@ -7,12 +7,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Generic
 
-from neumann.client import arguments
+from neumann.client import arguments, backlog
 from neumann.client.delivery import Delivery
-from neumann.client.jobs import Job, V, job_codec, queue_name
+from neumann.client.jobs import Job, V, decode_listed, job_codec, queue_name
 from neumann.client.queue import Queue
 from neumann.client.worker import Event, Worker, check_handler, is_async
 from neumann.errors import BadInput, Unavailable
+from neumann.format.job_states import JobCounts, JobState
 from neumann.sync.transport import BlockingTransport, finish
 
 
@@ -141,6 +142,56 @@ class SyncQueue(Generic[V]):
                 transport.wait(worker.wait_until_ended())
             raise
 
+    def counts(self) -> JobCounts:
+        """Count the jobs in each state, at one point in time. The node reads all jobs of this queue.
+
+        Returns:
+            The numbers `waiting`, `delayed`, `running` and `failed`, and the age `oldest_waiting_s`.
+
+        Raises:
+            RefusedByState: The node runs a release before 0.5.0.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        return finish(self._queue.counts())
+
+    def jobs(self, state: JobState) -> Iterator[Job]:
+        """List the jobs in one state, without taking them.
+
+        The jobs are read in pages, so one that changes its state meanwhile may be missed or listed twice.
+
+        Args:
+            state: `"waiting"`, `"delayed"`, `"running"` or `"failed"`, as in `JobCounts`.
+
+        Yields:
+            Each job. Waiting and delayed jobs are ordered by due time, after any whose lease has expired.
+                A value that does not fit the model stays plain.
+
+        Raises:
+            BadInput: There is no such state.
+            Unavailable: The store is closed, or did not respond in time.
+        """
+        pages = backlog.JobPages(self._transport(), self.name, state)
+        while not pages.is_done:
+            for job in finish(pages.next_page()):
+                yield decode_listed(job, self._codec)
+
+    def cancel(self, job_id: str) -> bool:
+        """Remove a job that is waiting, delayed or failed. Its `unique` key stays in use.
+
+        This scans the queue up to that job, or all of it if there is no such job.
+
+        Args:
+            job_id: The id that `put` returned.
+
+        Returns:
+            True if this call removed the job. False if the job is running, finished or unknown.
+
+        Raises:
+            Unavailable: The store is closed, or cannot write now. Nothing was written.
+            OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
+        """
+        return finish(self._queue.cancel(job_id))
+
     def failed(self) -> Iterator[Job]:
         """List the jobs that have used up their attempts.
 
@@ -150,11 +201,7 @@ class SyncQueue(Generic[V]):
         Raises:
             Unavailable: The store is closed, or did not respond in time.
         """
-
-        async def listed() -> list[Job]:
-            return [job async for job in self._queue.failed()]
-
-        return iter(finish(listed()))
+        return iter(list(self.jobs("failed")))  # Callers may iterate after they have closed the store.
 
     def retry(self, job_id: str) -> None:
         """Make a failed job due now, and reset its attempts.

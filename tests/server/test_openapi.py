@@ -181,6 +181,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/cluster", None, 200),
     ("GET", "/admin/status", None, 200),
     ("GET", "/admin/stats", None, 200),
+    ("GET", "/admin/jobs?queue=mail", None, 200),
     ("GET", "/admin/archive", None, 200),
     ("GET", "/admin/log/points/1-1-1", None, 200),
     ("GET", "/admin/backups", None, 200),

@@ -1,0 +1,75 @@
+"""The cached counts of jobs that /metrics exports."""
+
+import asyncio
+
+from neumann.format.command import PUT, encode_batch, encode_delete, pack_value
+from neumann.format.jobs import DUE, timer_key
+from neumann.format.times import NS_PER_S
+from neumann.format.tuple_keys import key
+from neumann.node.job_counter import EXPORTED_QUEUES_MAX
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+
+
+def on_one_node(scenario):
+    async def script():
+        process, node = (await form(world)).running
+        await process.call(scenario(node))
+
+    with World("job counts", node_count=1) as world:
+        world.loop.run(script())
+
+
+async def add(node, *keys):
+    await node.write(encode_batch([(PUT, DUE, row_key, None, pack_value({})) for row_key in keys]))
+
+
+async def scrape(node):
+    """Let a minute pass, scrape from several clients at once, and wait for the count."""
+    await asyncio.sleep(60)
+    await asyncio.gather(*(node.jobs.refresh() for _ in range(16)))
+    await asyncio.sleep(5)
+    return node.gauges()
+
+
+def test_the_counts_follow_the_clock_and_the_rows():
+    async def scenario(node):
+        job = key("mail", node.env.clock.wall_ns() + 120 * NS_PER_S, "a")
+        await add(node, job, timer_key("mail", 1, "b"))
+        await asyncio.sleep(30)
+        assert node.gauges()["jobs_counted_timestamp_seconds"] == 0, "only a scrape starts a count"
+        jobs = (await scrape(node))["jobs"]
+        assert jobs["mail", "delayed"] == sum(jobs.values()) == 1
+        jobs = (await scrape(node))["jobs"]
+        assert jobs["mail", "waiting"] == sum(jobs.values()) == 1
+        assert 90 < (await scrape(node))["jobs_oldest_waiting_seconds"]["mail"] < 110
+        await node.write(encode_delete(DUE, job))
+        assert (await scrape(node))["jobs_oldest_waiting_seconds"] == {"mail": 0}
+
+    on_one_node(scenario)
+
+
+def test_of_too_many_queues_those_with_the_oldest_jobs_are_exported():
+    async def scenario(node):
+        await add(node, key("z", 1, "a"), *(key(f"q{n}", 2, "a") for n in range(EXPORTED_QUEUES_MAX)))
+        await node.snapshot()
+        gauges = await scrape(node)
+        assert gauges["jobs"]["z", "waiting"] == 1
+        assert sum(gauges["jobs"].values()) == EXPORTED_QUEUES_MAX
+        assert gauges["jobs_omitted_queues"] == 1
+
+    on_one_node(scenario)
+
+
+def test_a_failed_count_exports_no_numbers_and_is_repeated():
+    async def scenario(node):
+        await add(node, key("mail", 1, "a"))
+        assert (await scrape(node))["jobs"]
+        await add(node, "not a job")
+        gauges = await scrape(node)
+        assert not gauges["jobs"]
+        assert gauges["jobs_counted_timestamp_seconds"] == 0
+        await node.write(encode_delete(DUE, "not a job"))
+        assert (await scrape(node))["jobs"]["mail", "waiting"] == 1
+
+    on_one_node(scenario)
