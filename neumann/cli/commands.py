@@ -52,6 +52,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "delete-all": ("neumann.cli.rows.data", "$0 cities --prefix DE/"),
         "export": ("neumann.cli.rows.export", "$0 cities --until 2024-01-15T10:30:00Z --output cities.jsonl"),
         "import": ("neumann.cli.rows.import_rows", "$0 cities.jsonl --dry-run"),
+        "jobs": ("neumann.cli.jobs", "$0 mail --failed --limit 10"),
         "stats": ("neumann.cli.rows.data", "$0 | grep total_entries"),
         "pause-writes": ("neumann.cli.rows.data", '$0 --max 10m --reason "full backup"'),
         "resume-writes": ("neumann.cli.rows.data", "$0"),

@@ -20,7 +20,8 @@ from neumann.cli.call import Call, subcommand
 from neumann.cli.changes.command_line import this_command
 from neumann.cli.changes.diff import counted
 from neumann.cli.changes.text import Summary, bounds_text, row_name
-from neumann.cli.changes.window import Window, connect, selection_options, window_options
+from neumann.cli.changes.window import Window, selection_options, window_options
+from neumann.cli.connecting import connect, connect_option
 from neumann.cli.rows.node_rows import count
 from neumann.client.revert import Action, Revert
 from neumann.client.row_change import RowChange
@@ -54,9 +55,7 @@ _SELECTION = ("since", "until", "timeline", "repo", "key_option", "tables", "pre
 @click.option(
     "--undo-file", metavar="FILE", help="Save the revert's changes here. Default: revert-TIME.jsonl."
 )
-@click.option(
-    "--connect", "addresses", metavar="H:P,...", help="Client ports. Default: those of the members."
-)
+@connect_option
 def revert(
     call: Call,
     *,

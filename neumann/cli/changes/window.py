@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 import signal
-import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -15,16 +14,13 @@ import click
 from neumann.archive.targets import is_time, parse_target
 from neumann.changes import compare
 from neumann.changes.bounds import BoundLike
-from neumann.cli import output, settings
+from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.changes.command_line import this_command
+from neumann.cli.connecting import connect
 from neumann.cli.options import open_repository, query_cluster, repo_option
-from neumann.client import Client, arguments
-from neumann.env import local
-from neumann.env.tls import Credentials
 from neumann.errors import BadInput, BeyondArchive, Forbidden, NeumannError, RefusedByState
 from neumann.runtime import file_env
-from neumann.sync.store import Store
 
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3})+")
 """After a restore an index has ten digits, so seconds since 1970 need a leading @."""
@@ -154,25 +150,3 @@ def _upload(call: Call) -> None:
     except Forbidden:
         with connect(call) as store:
             store.wait_protected(call.timeout_s)
-
-
-def connect(call: Call, addresses: str | None = None) -> Store:
-    """Return a client of the node's cluster. Unlike HTTP, it follows the leader and applies writes once."""
-    if call.is_local:
-        assert call.node_dir is not None
-        return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s))
-    contact = arguments.addresses(addresses or _members(call.node.get("/admin/status").body))
-    context = None
-    if call.node.url.startswith("https:"):
-        context = call.tls.now.client or ssl.create_default_context()
-    return Store(Client(contact, call.timeout_s, Credentials(call.token, context)))
-
-
-def _members(status: Mapping[str, Any]) -> list[str]:
-    addresses = [member["address"] for member in status.get("members", ()) if member["address"]]
-    if not addresses:
-        raise RefusedByState(
-            "that node knows no member with a client port",
-            remedy="name an embedded store with --data-dir, or another node with --admin",
-        )
-    return addresses

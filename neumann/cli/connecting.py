@@ -1,0 +1,43 @@
+"""The client for commands that write through the Python API instead of HTTP."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from neumann.cli import settings
+from neumann.cli.call import Call
+from neumann.client import Client, arguments
+from neumann.env import local
+from neumann.env.tls import Credentials
+from neumann.errors import RefusedByState
+from neumann.sync.store import Store
+
+connect_option = click.option(
+    "--connect", "addresses", metavar="H:P,...", help="Client ports. Default: those of the members."
+)
+
+
+def connect(call: Call, addresses: str | None = None) -> Store:
+    """Return a client of the node's cluster. Unlike HTTP, it follows the leader and applies writes once."""
+    if call.is_local:
+        assert call.node_dir is not None
+        return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s))
+    contact = arguments.addresses(addresses or _members(call.node.get("/admin/status").body))
+    context = None
+    if call.node.url.startswith("https:"):
+        context = call.tls.now.client or ssl.create_default_context()
+    return Store(Client(contact, call.timeout_s, Credentials(call.token, context)))
+
+
+def _members(status: Mapping[str, Any]) -> list[str]:
+    addresses = [member["address"] for member in status.get("members", ()) if member["address"]]
+    if not addresses:
+        raise RefusedByState(
+            "that node knows no member with a client port",
+            remedy="name an embedded store with --data-dir, or another node with --admin",
+        )
+    return addresses
