@@ -240,3 +240,15 @@ groups:
           description: >-
             Below `[store] disk_free_bytes_min` writes are refused. The log grows while the archive stands
             still. Runbook: "The archive fails".
+
+      # --- job queues ----------------------------------------------------------------------------
+      # Only the leader's counts are used, because a partitioned follower still has jobs that are done.
+      - alert: NeumannQueueNotDrained
+        expr: max by (queue) (neumann_jobs_oldest_waiting_seconds and on (instance) neumann_is_leader == 1) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job in the queue {{ $labels.queue }} has been waiting for more than 10 minutes"
+          description: >-
+            The queue has no workers, or they cannot keep up. `neumann-admin jobs` shows how many jobs
+            are running. Runbook: "Jobs wait or fail".

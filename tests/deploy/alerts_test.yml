@@ -172,3 +172,19 @@ tests:
         eval_time: 315m
         exp_samples:
           - {labels: '{instance="n2"}', value: 1}
+
+  - name: a queue without workers alerts until it is drained, unlike a busy one on a partitioned follower
+    interval: 5m
+    input_series:
+      - {series: 'neumann_is_leader{instance="n1"}', values: 1x12}
+      - {series: 'neumann_is_leader{instance="n2"}', values: 0x12}
+      - {series: 'neumann_jobs_oldest_waiting_seconds{instance="n1",queue="mail"}', values: 0+300x6 0x5}
+      - {series: 'neumann_jobs_oldest_waiting_seconds{instance="n1",queue="busy"}', values: 20x12}
+      - {series: 'neumann_jobs_oldest_waiting_seconds{instance="n2",queue="busy"}', values: 0+300x12}
+    promql_expr_test:
+      - {expr: 'ALERTS{queue!=""}', eval_time: 10m, exp_samples: []}
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing",queue!=""})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="NeumannQueueNotDrained",queue="mail"}', value: 1}
+      - {expr: 'ALERTS{queue!=""}', eval_time: 40m, exp_samples: []}

@@ -130,7 +130,14 @@ def test_the_dashboard_is_laid_out() -> None:
     ids = [panel["id"] for panel in board()["panels"]]
     assert len(ids) == len(set(ids))
     rows = [panel["title"] for panel in board()["panels"] if panel["type"] == "row"]
-    assert rows == ["Is it safe", "Writes and latency", "Snapshots and archive", "Store and disk", "Damage"]
+    assert rows == [
+        "Is it safe",
+        "Writes and latency",
+        "Snapshots and archive",
+        "Store and disk",
+        "Damage",
+        "Job queues",
+    ]
     for panel in panels():
         assert panel["description"] and panel["targets"]
         assert panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24

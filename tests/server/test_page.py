@@ -103,6 +103,17 @@ def test_it_shows_the_off_site_copy(browser, tmp_path):
         browser.wait("offsite.innerText.includes('second-site')")
 
 
+def test_it_shows_the_counts_of_jobs(browser: Browser, cluster: Cluster) -> None:
+    name = '<b>"mail"\\n'
+    with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+        job_id = db.queue(name).put(1, delay_s=3600)
+        browser.open(cluster.members[0].admin_url)
+        browser.wait("queues.checkVisibility()")
+        assert browser.run("return queues.innerText").split() == [name, "0", "1", "0", "0", "-"]
+        db.queue(name).cancel(job_id)
+        browser.wait("queues.rows[0].cells[2].innerText == '0'")
+
+
 def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     member = cluster.members[0]
     show(browser, member.admin_url)

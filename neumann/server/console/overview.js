@@ -178,6 +178,7 @@ async function refresh() {
   const gets = [...metrics.matchAll(/^neumann_get_seconds_count\{.*\} (.+)$/gm)];
   writes.show(status.commit_index, status.timeline);
   reads.show(gets.reduce((sum, [, number]) => sum + Number(number), 0), started);
+  showQueues(metrics);
   noticeBackup();
   if (!isListing && performance.now() >= listingDue) refreshListing();
   showRecovery();
