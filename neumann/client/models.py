@@ -18,7 +18,7 @@ from neumann.format.find import Query
 
 M = TypeVar("M")
 _KEEP_TYPE = (
-    "declare the type that it holds, and give the models of a union a Literal field that tells them apart"
+    "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
 )
 _KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
 

@@ -35,7 +35,8 @@ def define(library, hook=None, **types):
     if library == "pydantic":
         methods = {"model_post_init": lambda self, _: hook(self)} if hook else {}
         return pydantic.create_model("Model", __base__=type("Base", (BaseModel,), methods), **types)
-    cls = make_dataclass("Model", types.items(), namespace={"__post_init__": hook} if hook else {})
+    fields = [(name, *kind) if isinstance(kind, tuple) else (name, kind) for name, kind in types.items()]
+    cls = make_dataclass("Model", fields, namespace={"__post_init__": hook} if hook else {})
     return cls if library == "dataclass" else pydantic.dataclasses.dataclass(cls)
 
 
@@ -126,6 +127,49 @@ def test_post_init_still_converts_types_and_sets_other_attributes():
         "home": Path("/a"),
         "name": "a",
     }
+
+
+@every_library
+def test_a_migration_to_a_new_field_is_not_half_undone(library):
+    def migrate(self):
+        self.cents += 100 * self.euros
+        self.euros = 0
+        number(self)
+
+    def fill(self):
+        self.cents = self.cents or 5
+        self.euros = 0
+
+    for hook, expected in ((migrate, (-1, 0, 200)), (fill, (-1, 2, 5))):
+        model = define(library, hook, serial=int, euros=int, cents=(int, 0))
+        value = read(model, {"serial": -1, "euros": 2})
+        assert (value.serial, value.euros, value.cents) == expected
+        assert round_trip(value) == value
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "forbid"})
+class Card:
+    pin: Annotated[str, Field(max_length=4), AfterValidator(lambda pin: f"hash of {pin}")]
+    tags: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())]
+    chip: pydantic.Base64Bytes
+    note: str = Field(exclude=True)
+    uses: list[int] = Field(default_factory=list)
+
+
+def test_a_pydantic_dataclass_keeps_its_released_form():
+    card = Card("1234", "a b", b"YWJjZA==", "mine")
+    released = {"pin": "hash of 1234", "tags": ["a", "b"], "chip": b"abcd", "note": "mine"}
+    assert Codec("rows", Card).encode("key", card) == {**released, "uses": []}
+    assert read(Card, {**released, "removed": 1}) == card
+    assert read(define("dataclass", cards=list[Card]), {"cards": [released]}).cards == [card]
+    del released["note"]
+    with pytest.raises(ModelMismatch):
+        read(Card, released)
+
+
+def test_a_pydantic_dataclass_can_hold_the_types_of_pydantic():
+    value = define("pydantic dataclass", home=Path, token=SecretStr)(home="/", token=SECRET)
+    assert round_trip(value) == value
 
 
 class Login(BaseModel):

@@ -1,7 +1,11 @@
-"""Instances to plain values and back. Pydantic converts its own classes, and msgspec all others."""
+"""Instances to plain values and back. Pydantic converts its own classes, and msgspec all others.
+
+Pydantic's dataclasses are the exception. Release 0.4 stored them as standard ones, and their validators may
+reject or change what it stored. So pydantic converts one only if msgspec cannot."""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -12,8 +16,10 @@ from neumann.client.typed import schema
 _BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
 
 
-def dump(value: Any) -> Any:
-    """The plain form of a model's instance."""
+def dump(value: Any, in_pydantic: bool = False) -> Any:
+    """The plain form of a model's instance. `in_pydantic` says that one of pydantic's models contains it."""
+    if in_pydantic and schema.is_pydantic(type(value)):
+        return _dump_pydantic(value)
     if schema.traits(value.__class__).has_pydantic_dataclass:
         value = _dump_dataclasses(value)
     return _to_builtins(value, _dump_pydantic)
@@ -66,12 +72,15 @@ def _add_non_init_fields(value: Any, plain: Any) -> None:
 
 
 def _dump_dataclasses(value: Any) -> Any:
-    """Dump pydantic's dataclasses first, because msgspec would treat them as standard ones."""
+    """Dump pydantic's dataclasses first, because they may hold types that msgspec lacks."""
     cls = value.__class__
+    if schema.is_pydantic_dataclass(cls):
+        with suppress(TypeError):
+            return _to_builtins(_dump_fields(value), _dump_pydantic)
     if schema.is_pydantic(cls):
         return _dump_pydantic(value)
     if schema.is_model(cls):
-        value = {name: getattr(value, name) for name in schema.fields(cls) if hasattr(value, name)}
+        return _dump_fields(value)
     if isinstance(value, dict):
         return {key: _dump_dataclasses(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
@@ -79,8 +88,15 @@ def _dump_dataclasses(value: Any) -> Any:
     return value
 
 
+def _dump_fields(value: Any) -> dict[str, Any]:
+    names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
+    return {name: _dump_dataclasses(getattr(value, name)) for name in names}
+
+
 def load(model: Any, plain: Any) -> Any:
     """The instance as the model's library creates it, with validators and `__post_init__`."""
+    if schema.is_pydantic_dataclass(model):
+        return _load_pydantic_dataclass(model, plain)
     if schema.is_pydantic(model):
         return _load_pydantic(model, plain)
     if schema.traits(model).has_pydantic_dataclass:
@@ -109,6 +125,31 @@ def _adapter(model: Any, field: schema.Field) -> Any:
 
     holder: Any = list.__class_getitem__(field.annotation)
     return TypeAdapter(holder, config=schema.config(model))
+
+
+def _load_pydantic_dataclass(annotation: Any, plain: Any) -> Any:
+    import msgspec
+
+    cls = get_origin(annotation) or annotation
+    if isinstance(plain, dict):
+        # If the row is at fault, pydantic reports that below.
+        with suppress(TypeError, ValueError, NameError, msgspec.ValidationError):
+            prepared = _prepare_fields(annotation, plain, in_pydantic=False)
+            return _convert(prepared | _missing_defaults(cls, prepared), annotation)
+    return _load_pydantic(cls, plain)
+
+
+def _missing_defaults(cls: Any, plain: dict[Any, Any]) -> dict[str, Any]:
+    """The defaults that `Field(...)` declares. Msgspec would take that object itself for the default."""
+    from pydantic.fields import FieldInfo
+
+    defaults = {}
+    for field in dataclasses.fields(cls):
+        if field.name not in plain and isinstance(field.default, FieldInfo):
+            if field.default.is_required() or field.default.validate_default:
+                raise TypeError(f"only pydantic can fill the field {field.name}")
+            defaults[field.name] = field.default.get_default(call_default_factory=True)
+    return defaults
 
 
 def _load_pydantic(model: Any, plain: Any) -> Any:
@@ -152,18 +193,11 @@ def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
     member = members[0] if len(members) == 1 else max(members, key=lambda one: _fit(one, plain))
     cls: Any = get_origin(member) or member
     if schema.is_pydantic(cls) and not in_pydantic:
-        return _load_pydantic(cls, plain) if schema.is_pydantic_dataclass(cls) else plain
+        return _load_pydantic_dataclass(member, plain) if schema.is_pydantic_dataclass(cls) else plain
     if schema.is_root_model(cls):
         return _prepare(schema.fields(cls)["root"].annotation, plain, in_pydantic)
     if isinstance(plain, dict) and schema.is_model(cls):
-        plain = by_name(cls, plain)
-        variables = dict(zip(getattr(cls, "__parameters__", ()), get_args(member), strict=False))
-        for name, field in schema.fields(cls).items():
-            if in_pydantic and not field.is_init:
-                plain.pop(name, None)  # pydantic accepts no value for it, so restore.py sets it
-            elif isinstance(plain.get(name), dict | list):
-                plain[name] = _prepare(_substitute(field.annotation, variables), plain[name], in_pydantic)
-        return plain
+        return _prepare_fields(member, plain, in_pydantic)
     named = schema.hints(cls) if isinstance(cls, type) and schema.has_named_items(cls) else {}
     types = [one for one in named.values() or get_args(member) if one is not ...]
     if not types:
@@ -171,6 +205,18 @@ def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
     if isinstance(plain, dict):
         return {key: _prepare(named.get(key, types[-1]), item, in_pydantic) for key, item in plain.items()}
     return [_prepare(types[at % len(types)], item, in_pydantic) for at, item in enumerate(plain)]
+
+
+def _prepare_fields(model: Any, plain: dict[Any, Any], in_pydantic: bool) -> dict[Any, Any]:
+    cls = get_origin(model) or model
+    plain = by_name(cls, plain)
+    variables = dict(zip(getattr(cls, "__parameters__", ()), get_args(model), strict=False))
+    for name, field in schema.fields(cls).items():
+        if in_pydantic and not field.is_init:
+            plain.pop(name, None)  # pydantic accepts no value for it, so restore.py sets it
+        elif isinstance(plain.get(name), dict | list):
+            plain[name] = _prepare(_substitute(field.annotation, variables), plain[name], in_pydantic)
+    return plain
 
 
 def _substitute(annotation: Any, variables: dict[Any, Any]) -> Any:
