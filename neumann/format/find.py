@@ -15,6 +15,8 @@ from neumann.format.command import SEPARATOR, pack_value, unpack_value
 from neumann.format.sort_keys import INCOMPARABLE, KINDS, MISSING, PLAIN, sort_key
 
 FIELDS_MAX = 32
+_DEFAULT_BYTES_MAX = 4096
+"""An index copies a default for each row that lacks the field, and checks its memory only between steps."""
 END = b"\xff"
 """It sorts after every position, because no sort key and no UTF-8 text begins with it."""
 
@@ -137,6 +139,11 @@ def parse_field(plain: object) -> Field:
         case ([*names], str() as kind, bytes() as default) if {*map(type, names)} == {str}:
             if len(names) > FIELDS_MAX:
                 raise BadInput(f"a field has at most {FIELDS_MAX} names, not {len(names)}")
+            if len(default) > _DEFAULT_BYTES_MAX:
+                raise BadInput(
+                    f"the default of the field {names[0]!r:.80} exceeds {_DEFAULT_BYTES_MAX} bytes",
+                    remedy="shorten it, or use a default factory",
+                )
             if kind not in KINDS:
                 raise BadInput(f"unsupported kind {kind!r:.80}", remedy=f"use one of {', '.join(KINDS)}")
             return Field(tuple(map(str, names)), kind, default)

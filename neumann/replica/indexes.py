@@ -6,11 +6,12 @@ They are caches, and end with their replica. So a snapshot install or a restore 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from neumann.errors import NeumannError, TooLarge, Unavailable
-from neumann.format.command import row_key
+from neumann.format.command import SEPARATOR
 from neumann.format.find import Field, Query, index_name
 from neumann.format.frame import Frame
 from neumann.machine.apply import Rows, derive_rows
@@ -27,6 +28,8 @@ IDLE_S = 3600.0
 RETRY_S = 60.0
 """For so long, a build that has failed is not repeated."""
 _FAILURES_MAX = 1000
+_SEARCHED_TABLES_MAX = 8
+"""A search for their names skips the frames of other tables. For more names, listing the rows is cheaper."""
 _Identity = tuple[str, tuple[Field, ...]]
 
 
@@ -60,15 +63,18 @@ class Indexes:
         return index
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
-        """Note the rows that a frame has written. A frame of other tables costs only a search for bytes."""
-        tables = [table for table in self.by_table if _may_name(frame, table)]
-        if not tables:
+        """Note the rows that a frame has written."""
+        has_few_tables = len(self.by_table) <= _SEARCHED_TABLES_MAX
+        if has_few_tables and not any(_may_name(frame, table) for table in self.by_table):
             return
         written: Rows = {}
         derive_rows(frame.header, commands, frozenset(skipped), written)
-        for table in tables:
-            prefix = row_key(table, "")
-            rows = {row: None for row in written if row.startswith(prefix)}
+        changed: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        for row in written:
+            table, _, _ = row.partition(SEPARATOR)
+            if table in self.by_table:
+                changed[table][row] = None
+        for table, rows in changed.items():
             for index in self.by_table[table]:
                 index.note(rows)
 

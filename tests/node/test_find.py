@@ -1,5 +1,6 @@
 """`find` and `count` agree with a filtered scan, whatever is stored and written."""
 
+import asyncio
 import math
 from random import Random
 
@@ -65,6 +66,17 @@ async def test_generated_writes_and_queries(tmp_path):
                 await check_random_query(db, rows, random)
         await db.delete_all("t")
         assert [row async for row in db.find("t", order_by="a")] == []
+
+
+async def test_an_index_follows_an_expiry(tmp_path):
+    async with neumann.open(tmp_path, shared=False, timeout_s=60) as db:
+        await db.batch([Put("t", key, {"a": 1}) for key in ("kept", "expired")])
+        assert await db.count("t", {"a": 1}) == 2
+        await db.put("t", "expired", {"a": 1}, expires_in=0.5)
+        await db.count("t", {"a": 1})  # The index takes the put now, so only the expiry can remove the row.
+        while await db.get("t", "expired"):
+            await asyncio.sleep(0.05)
+        assert [row.key async for row in db.find("t", {"a": 1})] == ["kept"]
 
 
 async def test_a_timeout_reports_the_progress_of_the_build(tmp_path):

@@ -1,11 +1,13 @@
 """The life of an index: its build beside writes, the memory limit, and a snapshot install."""
 
 import asyncio
+import itertools
+import math
 from dataclasses import replace
 
 import pytest
 
-from neumann.errors import TooLarge
+from neumann.errors import BadInput, TooLarge
 from neumann.format.command import PUT, encode_batch, pack_value
 from neumann.format.find import make_query
 from neumann.node.finding import Freshness, NotReady
@@ -71,6 +73,60 @@ def test_callers_share_a_build_and_see_whole_batches():
                 await write_all(node, value)
         assert await count(node, a=16) == ROWS
         assert node.gauges()["index_builds_total"] == 1
+
+    on_one_node(scenario)
+
+
+def test_a_build_ends_beside_an_import():
+    async def keep_writing(node):
+        for value in itertools.count(1):
+            await write_all(node, value)
+
+    async def scenario(node):
+        writers = [asyncio.create_task(keep_writing(node)) for _ in range(2)]
+        for _ in range(3):
+            assert await count(node, missing=0) == 0
+        for writer in writers:
+            assert writer.cancel()
+
+    on_one_node(scenario)
+
+
+def test_the_indexes_of_many_tables_follow_one_batch():
+    async def scenario(node):
+        tables = [f"t{number}" for number in range(12)]
+        for rows in range(3):
+            for table in tables:
+                assert await node.finding.count(make_query(table, {"a": 1}), WAITING) == rows
+            puts = [(PUT, table, str(rows), None, pack_value({"a": 1})) for table in (*tables, "other")]
+            await node.write(encode_batch(puts))
+
+    on_one_node(scenario)
+
+
+def test_a_malformed_request_builds_nothing():
+    async def scenario(node):
+        good = make_query("t", {"a": 0})
+        [field] = good.fields
+        fields = [
+            field._replace(names=()),
+            field._replace(names=([],)),
+            field._replace(kind="money"),
+            field._replace(default=bytes(10_000)),
+        ]
+        queries = [
+            None,
+            good._replace(table="t\0"),
+            good._replace(low=""),
+            good._replace(fields=[field] * 33),
+        ]
+        queries += [good._replace(fields=[one]) for one in fields]
+        requests = [(query, 1, *WAITING) for query in queries]
+        requests += [(), (good, 0, *WAITING), (good, 1, False, None, math.nan), (good, 1, False, "", 1)]
+        for params in requests:
+            with pytest.raises(BadInput):
+                await node.call("find", params)
+        assert node.gauges()["index_builds_total"] == 0
 
     on_one_node(scenario)
 
