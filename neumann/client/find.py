@@ -7,6 +7,7 @@ from typing import Any
 
 from neumann.client import arguments
 from neumann.client.arguments import text
+from neumann.client.pinned import is_from_old_node
 from neumann.client.reads import PAGE_ROWS
 from neumann.client.rows import Row
 from neumann.client.transport import Transport
@@ -73,7 +74,7 @@ async def _poll(transport: Transport, method: str, query: Query, *params: object
         try:
             result = await transport.request(method, (query, *params, since, wait_s), wait_s)
         except (BadInput, Unauthorized) as error:
-            if "is not a method of this" not in error.message and "an unknown method" not in error.message:
+            if not is_from_old_node(error):
                 raise
             raise RefusedByState(
                 f"the node runs a release without {method}", remedy="upgrade every node to 0.5.0 or later"
