@@ -64,6 +64,7 @@ class DueRows:
     async def withdraw(self) -> None:
         """Tell the node that this `take` has ended without a job, so that another worker gets its row."""
         if self._may_have_offer and self._lifetime.may_clean_up:
+            self._may_have_offer = False
             await asyncio.wait([self._context.background.spawn(self._send_withdrawal())])
 
     async def _send_withdrawal(self) -> None:
@@ -81,12 +82,19 @@ class DueRows:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s if deadline_s < math.inf else None) as limit, turn:
                 limit.reschedule(None)  # From here on, the node keeps the deadline.
-                while True:
-                    left_s = max(deadline_s - self._loop.time(), 0.0)
-                    row = await self._request(min(left_s, self._context.poll_s))
-                    if row is not None or self._loop.time() >= deadline_s:
-                        return row
+                return await self._poll(deadline_s)
         return await self._request(0.0)  # Without its turn, this worker cannot tell that no job is due.
+
+    async def _poll(self, deadline_s: float) -> Row | None:
+        try:
+            while True:
+                left_s = max(deadline_s - self._loop.time(), 0.0)
+                row = await self._request(min(left_s, self._context.poll_s))
+                if row is not None or self._loop.time() >= deadline_s:
+                    return row
+        except asyncio.CancelledError:
+            await self.withdraw()  # This frees the watcher before the next turn needs it.
+            raise
 
     async def _request(self, wait_s: float) -> Row | None:
         self._may_have_offer = True
