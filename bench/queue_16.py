@@ -1,4 +1,4 @@
-"""As `queue`, with 16 workers that share a client."""
+"""As `queue`, with 16 worker processes."""
 
 from __future__ import annotations
 
@@ -9,4 +9,4 @@ from bench.queue import one_job
 
 
 def measure(stage: Stage) -> Measured:
-    return with_workers(stage, "queue_16", 16, "queue", one_job)
+    return with_workers(stage, "queue_16", 16, "queue", one_job, processes=16)

@@ -1,0 +1,87 @@
+"""The workers of `queue_shared`. Each drains a backlog of jobs that do nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import uvloop
+
+import neumann
+from bench.harness.processes import Together
+from neumann.errors import QueueTimeout
+
+QUEUE = "bench"
+VALUE = "v" * 100
+
+
+class Drained(NamedTuple):
+    """When a worker began, and when it finished each of its jobs."""
+
+    begun_s: float
+    finished_s: list[float]
+
+
+def with_take(directory: Path, together: Together) -> Drained:
+    """Take one job after the other."""
+
+    async def drain(queue: neumann.Queue[Any], finished_s: list[float]) -> None:
+        with suppress(QueueTimeout):
+            while True:
+                async with queue.take(wait_s=0):
+                    pass
+                finished_s.append(time.monotonic())
+
+    return uvloop.run(_in_store(directory, together, drain))
+
+
+def with_work(directory: Path, jobs: int, concurrency: int, together: Together) -> Drained:
+    """Run an async handler until it has seen all jobs."""
+
+    async def drain(queue: neumann.Queue[Any], finished_s: list[float]) -> None:
+        stop = asyncio.Event()
+
+        async def handle(_: object) -> None:
+            finished_s.append(time.monotonic())
+            if len(finished_s) == jobs:
+                stop.set()
+
+        await queue.work(handle, concurrency=concurrency, stop=stop)
+        finished_s[-1] = time.monotonic()  # A job is finished only after its handler.
+
+    return uvloop.run(_in_store(directory, together, drain))
+
+
+async def _in_store(
+    directory: Path, together: Together, drain: Callable[[neumann.Queue[Any], list[float]], Awaitable[None]]
+) -> Drained:
+    async with neumann.open(directory, shared=True, timeout_s=60) as db:
+        together()
+        drained = Drained(time.monotonic(), [])
+        await drain(db.queue(QUEUE), drained.finished_s)
+        together()  # A process that exits would take CPU time from the others.
+    return drained
+
+
+def open_huey(path: Path) -> tuple[Any, Callable[[str], object]]:
+    """Return a huey that syncs every commit, and the function that adds a job to it."""
+    from huey import SqliteHuey
+
+    huey = SqliteHuey(QUEUE, filename=str(path), fsync=True, timeout=60, results=False)
+    return huey, huey.task(name="nothing")(lambda _: None)
+
+
+def with_huey(path: Path, together: Together) -> Drained:
+    """Run the loop of huey's worker, without its pauses."""
+    huey, _ = open_huey(path)
+    together()
+    drained = Drained(time.monotonic(), [])
+    while (task := huey.dequeue()) is not None:
+        huey.execute(task)
+        drained.finished_s.append(time.monotonic())
+    together()
+    return drained
