@@ -43,6 +43,14 @@ def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
         assert "wait:" not in ended.err  # bug: a warning asked for another repository
 
 
+def test_the_undo_keeps_the_good_write(tmp_path: Path) -> None:
+    """It runs where the first example has run, as it does for a reader."""
+    for section in ("Survive a lost disk", "Undo a mistake"):
+        ended = run(["env", "-C", tmp_path, sys.executable, "-c", readme.block(section, "python")])
+        assert (ended.code, ended.err) == (0, "")
+    assert ended.out == "[70, 15]\n"
+
+
 def test_the_two_commands_are_there() -> None:
     assert {"scripts/drill", "scripts/test"} <= set(commands())
 
