@@ -21,7 +21,7 @@ def test_an_embedded_store_while_it_runs_and_after_it_has_stopped(admin, tmp_pat
         return admin("jobs", *words, "--data-dir", tmp_path / "data")
 
     assert jobs().code == Unavailable.exit_code
-    with neumann.sync.open(tmp_path / "data") as db:
+    with neumann.sync.open(tmp_path / "data", shared=True) as db:
         mail = db.queue("mail")
         ids = [add_failed(mail, number) for number in range(4)]
         other = add_failed(db.queue("mail2"), b"\xff")
