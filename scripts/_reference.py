@@ -37,7 +37,7 @@ _PYTHON_TOPICS = {
     "Stores": r"opening|embedded|client\.(store|client)$|env|errors",
     "Rows": None,
     "Transactions": r"client\.transaction",
-    "Queues": r"client\.(queue|job|work)",
+    "Queues": r"client\.(queue|job|work)|format\.job_states",
     "Without asyncio": r"sync\b",
     "Backups": r"repository|past|backup|restore|changes|wal|progress|client\.(revert|row_change)",
     "Status": r"format\.status",
