@@ -148,6 +148,42 @@ class Node:
 
     async def call(self, method: str, params: Sequence[Any]) -> Any:
         """Carry out an RPC method, except the hot ones. BadInput for an unknown method or bad parameters."""
+        match method, params:
+            case "status", ():
+                return await self.status()
+            case "write_if" | "validate" | "leader.write_if", _:
+                return await self._call_for_transaction(method, params)
+            case "scan", _:
+                return await self.scans.respond(params)
+            case "find" | "count", _:
+                return await self.finding.respond(method, params)
+            case "view.open" | "view.get" | "view.scan" | "view.find" | "view.close", _:
+                return await self.views.respond(method, params)
+            case "offer" | "withdraw", _:
+                return await self.offers.respond(method, params)
+            case "watch", _:
+                return await self.watching.respond(params)
+            case "query", (
+                str() as sql,
+                tuple() | dict() as given,
+                bool() as stale,
+                None | int() as rows_max,
+            ):
+                return list(await self.query(sql, given, stale=stale, rows_max=rows_max))
+            case "snapshot", (int() | float() as timeout_s,):
+                return await self.snapshot(timeout_s)
+            case "restore_point", (str() as name,):
+                return await self.restore_point(name)
+            case "job_counts", (str() as queue, int() as now_ns) if queue:
+                return tuple((await self.jobs.exact(queue, now_ns))[queue])
+            case "tables", (bool() as stale,):
+                return await self.tables(stale)
+            case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
+                return await self.admin.call(method, given)
+        return await self._call_for_replication(method, params)
+
+    async def _call_for_replication(self, method: str, params: Sequence[Any]) -> Any:
+        """Carry out a method that other nodes and the receivers of the log use."""
         disk = self.env.disk
         paths = self.paths
         run = self.host.io_thread.run
@@ -195,37 +231,6 @@ class Node:
                 replica = self.host.running_replica()
                 reader.check_asker(replica.identity, cluster_id, timeline)
                 return await replica.reader.read_index()
-            case "status", ():
-                return await self.status()
-            case "write_if" | "validate" | "leader.write_if", _:
-                return await self._call_for_transaction(method, params)
-            case "scan", _:
-                return await self.scans.respond(params)
-            case "find" | "count", _:
-                return await self.finding.respond(method, params)
-            case "view.open" | "view.get" | "view.scan" | "view.find" | "view.close", _:
-                return await self.views.respond(method, params)
-            case "offer" | "withdraw", _:
-                return await self.offers.respond(method, params)
-            case "watch", _:
-                return await self.watching.respond(params)
-            case "query", (
-                str() as sql,
-                tuple() | dict() as given,
-                bool() as stale,
-                None | int() as rows_max,
-            ):
-                return list(await self.query(sql, given, stale=stale, rows_max=rows_max))
-            case "snapshot", (int() | float() as timeout_s,):
-                return await self.snapshot(timeout_s)
-            case "restore_point", (str() as name,):
-                return await self.restore_point(name)
-            case "job_counts", (str() as queue, int() as now_ns) if queue:
-                return tuple((await self.jobs.exact(queue, now_ns))[queue])
-            case "tables", (bool() as stale,):
-                return await self.tables(stale)
-            case str(), (dict() as given,) if method.startswith((ANY_NODE, LEADER_ONLY)):
-                return await self.admin.call(method, given)
         raise BadInput(f"{method!r} with {len(params)} params is not a method of this server")
 
     def connection_closed(self, reply: Callable[[bytes], None]) -> None:
