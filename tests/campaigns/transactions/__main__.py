@@ -7,7 +7,9 @@ import sys
 import time
 
 from tests.campaigns.sim.campaign import Outcome, Summary
-from tests.campaigns.transactions import scenario
+from tests.campaigns.transactions import queue_scenario, scenario
+
+SCENARIOS = {"transactions": scenario.run, "queues": queue_scenario.run}
 
 
 def main() -> int:
@@ -16,18 +18,27 @@ def main() -> int:
     )
     parser.add_argument("--seeds", default="0..299", help="FROM..TO, or one number (default 0..299)")
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
+    parser.add_argument("--only", choices=SCENARIOS, help="run one of the two scenarios")
     arguments = parser.parse_args()
     first, _, last = arguments.seeds.partition("..")
+    seeds = range(int(first), int(last or first) + 1)
+    names = [arguments.only] if arguments.only else SCENARIOS
+    failures = sum(run_seeds(name, seeds, arguments.trace) for name in names)
+    return min(failures, 1)
+
+
+def run_seeds(name: str, seeds: range, keep_trace: bool) -> int:
+    """Run one scenario, and return how many seeds have failed."""
     summary = Summary()
-    for seed in range(int(first), int(last or first) + 1):
+    for seed in seeds:
         began_s, report = time.process_time(), None
         try:
-            report = scenario.run(seed, keep_trace=arguments.trace)
+            report = SCENARIOS[name](seed, keep_trace=keep_trace)
         except Exception as error:
             print(f"FAILED seed {seed}: {error!r}", *getattr(error, "__notes__", ()), sep="\n", flush=True)
         summary.add(Outcome(seed, report, "", time.process_time() - began_s))
-    print(summary)
-    return min(len(summary.failed), 1)
+    print(f"{name}: {summary}", flush=True)
+    return len(summary.failed)
 
 
 if __name__ == "__main__":

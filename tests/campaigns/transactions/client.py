@@ -47,7 +47,7 @@ class SimClient(Client):
         result = await self.net.call(address, method, list(params), _CALL_S)
         if method in ("view.get", "view.scan", "view.find"):
             self.world.counts["lost views" if result is None else method] += 1
-        elif method == "find":
+        elif method in ("find", "offer", "withdraw"):
             self.world.counts[method] += 1
         return result
 

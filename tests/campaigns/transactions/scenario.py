@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -44,20 +45,27 @@ def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> C
 
 
 def run(seed: int, *, keep_trace: bool = False) -> Report:
+    return run_script("transactions", _script, EVENTS, seed, keep_trace)
+
+
+def run_script(
+    name: str, script: Callable[[World], Coroutine], events: Sequence[str], seed: int, keep_trace: bool
+) -> Report:
     """Run one seed. Raises the error that broke the run, with the command that repeats it as a note."""
-    world = World(f"transactions/{seed}", keep_trace=keep_trace, configure=configure)
+    world = World(f"{name}/{seed}", keep_trace=keep_trace, configure=configure)
     began_s = world.loop.time()
     with world:
         try:
-            world.loop.run(_script(world), 5 * LIMIT_S)
+            world.loop.run(script(world), 5 * LIMIT_S)
         except Exception as caught:
             error = _innermost(caught)
-            error.add_note(f"repeat it with: scripts/campaign sim-transactions --seeds {seed} --trace")
+            options = f"--only {name} --seeds {seed} --trace"
+            error.add_note(f"repeat it with: scripts/campaign sim-transactions {options}")
             raise error from None
         finally:
             if keep_trace:
                 print("\n".join(world.trace.lines))
-    counts = {name: world.counts[name] for name in EVENTS}
+    counts = {event: world.counts[event] for event in events}
     counts["leader changes"] = len(world.election.leaders) - 1
     virtual_s, operations = round(world.loop.time() - began_s, 6), world.counts["operations"]
     return Report(seed, (), world.trace.digest(), world.loop.steps, virtual_s, operations, counts)
@@ -83,7 +91,7 @@ async def _script(world: World) -> None:
             for machine in world.machines:
                 machine.pace.slowness = random.choice(_SLOWNESSES)
             await asyncio.sleep(random.uniform(0.15, 0.35))
-            await _change_leader(world, random)
+            await change_leader(world, random)
         if random.random() < 0.5:
             await _install_snapshot(world, random)
         world.calm()
@@ -139,7 +147,7 @@ async def _install_snapshot(world: World, random: Random) -> None:
     await asyncio.sleep(0.2)
 
 
-async def _change_leader(world: World, random: Random) -> None:
+async def change_leader(world: World, random: Random) -> None:
     await world.until(world.leader, LIMIT_S, "a leader")
     machine, raft = world.leading(), world.leader().raft
     others = [other for other in world.machines if other is not machine]

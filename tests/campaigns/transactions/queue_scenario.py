@@ -1,0 +1,109 @@
+"""One run of a queue with several kinds of workers: first under leader changes, and then without faults.
+
+Workers are stopped, cancelled and abandoned throughout. One steady worker shows how long due rows wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.format.jobs import DueKey
+from neumann.format.times import NS_PER_S
+from tests.campaigns.sim.cancelling import cancel_at
+from tests.campaigns.sim.checkers.violation import require
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.scenario import Report
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.scenario import FAULT_COUNT, LIMIT_S, change_leader, run_script
+from tests.campaigns.transactions.working import Working
+from tests.campaigns.transactions.workload import Work
+
+EVENTS = (
+    *("handled jobs", "interrupted handlers", "abandoned jobs", "duplicates", "removed jobs"),
+    *("offer", "withdraw", "cancelled", "broken connection", "crash", "partition", "transfer"),
+)
+_SOON_S = 0.4
+"""How long a due row may wait for an idle worker without faults. An offer that expires takes longer."""
+_RECOVERY_S = 5.0
+"""The same under faults, where a request can time out and its worker then pauses."""
+_QUIET_S = 2.0
+_SAMPLE_S = 0.02
+_THINK_S = 0.15
+_CANCELLED_SHARE = 0.15
+
+
+def run(seed: int, *, keep_trace: bool = False) -> Report:
+    return run_script("queues", _script, EVENTS, seed, keep_trace)
+
+
+async def _script(world: World) -> None:
+    await form(world)
+    working = Working(world)
+    random = world.random("faults")
+    stop = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(working.work_steadily(stop))
+        group.create_task(_check_delays(world, working, stop))
+        is_over = asyncio.Event()
+        clients = group.create_task(_run_clients(world, working, "early", is_over))
+        for _ in range(FAULT_COUNT):
+            for machine in world.machines:
+                machine.pace.slowness = random.choice((1, 3, 10))
+            await asyncio.sleep(random.uniform(0.3, 0.8))
+            await change_leader(world, random)
+        world.calm()
+        for machine in world.machines:
+            machine.pace.slowness = 1
+        is_over.set()
+        await clients
+        await asyncio.sleep(_RECOVERY_S)  # The steady worker has to recover the remaining jobs alone.
+        working.is_quiet = True
+        is_over.clear()
+        world.loop.call_later(_QUIET_S, is_over.set)
+        await _run_clients(world, working, "late", is_over)
+        await world.until(working.is_drained, LIMIT_S, "an empty queue")
+        stop.set()
+    working.check()
+
+
+async def _run_clients(world: World, working: Working, name: str, is_over: asyncio.Event) -> None:
+    producer = (working.put, working.put, working.put_unique, working.cancel)
+    roles = (producer, producer, producer, (working.work_briefly,), (working.take, working.take, working.die))
+    async with asyncio.TaskGroup() as group:
+        for number, choices in enumerate(roles):
+            group.create_task(_run_client(SimClient(world, f"{name}{number}"), choices, is_over))
+
+
+async def _run_client(db: SimClient, choices: Sequence[Work], is_over: asyncio.Event) -> None:
+    while not is_over.is_set():
+        work = db.random.choice(choices)(db)
+        db.world.counts["operations"] += 1
+        with suppress(Unavailable, OutcomeUnknown):
+            if not db.world.is_calm and db.random.random() < _CANCELLED_SHARE:
+                was_cancelled = await cancel_at(
+                    work, db.random.randrange(6), is_late=db.random.random() < 0.5
+                )
+                db.world.counts["cancelled"] += was_cancelled
+            else:
+                await work
+        await asyncio.sleep(db.random.expovariate(1 / _THINK_S))
+
+
+async def _check_delays(world: World, working: Working, stop: asyncio.Event) -> None:
+    """Add up the time for which each job or timer is due while there is a leader and an idle worker."""
+    samples: Counter[tuple[str, int]] = Counter()
+    while not stop.is_set():
+        await asyncio.sleep(_SAMPLE_S)
+        if not (world.leader() and working.has_idle_worker):
+            continue
+        limit_s = _SOON_S if working.is_quiet else _RECOVERY_S
+        for key, revision in sorted(working.queued_rows()):
+            if DueKey.parse(key).time_ns <= world.loop.time() * NS_PER_S:
+                samples[key, revision] += 1
+                waited_s = samples[key, revision] * _SAMPLE_S
+                require(waited_s <= limit_s, f"{key!r} was due for {waited_s:.2f} s beside an idle worker")

@@ -1,0 +1,54 @@
+"""A few seeds of the simulation of queues, and the planted bugs that it must find."""
+
+from collections import Counter
+from functools import partialmethod
+
+import pytest
+
+from neumann.client.delivery import Delivery
+from neumann.client.offers import DueRows
+from neumann.client.rows import Put
+from tests.campaigns.sim.checkers.violation import Violation
+from tests.campaigns.transactions import queue_scenario
+
+
+def test_seeds_pass_and_repeat():
+    reports = [queue_scenario.run(seed) for seed in range(3)]
+    assert queue_scenario.run(0) == reports[0]
+    totals = sum((Counter(report.counts) for report in reports), Counter())
+    assert totals.keys() >= set(queue_scenario.EVENTS)
+
+
+def never_withdraw(patch):
+    async def withdraw(self):
+        pass
+
+    patch.setattr(DueRows, "withdraw", withdraw)
+
+
+def complete_at_shutdown(patch):
+    patch.setattr(Delivery, "put_back", partialmethod(Delivery.end, None))
+
+
+def use_an_attempt_at_shutdown(patch):
+    patch.setattr(Delivery, "put_back", partialmethod(Delivery.end, InterruptedError()))
+
+
+def overwrite_a_unique_key(patch):
+    patch.setattr("neumann.client.unique_jobs.Put", lambda *row, if_absent, **others: Put(*row, **others))
+
+
+@pytest.mark.parametrize(
+    ("plant", "symptom"),
+    [
+        (never_withdraw, "beside an idle worker"),
+        (complete_at_shutdown, "was lost"),
+        (use_an_attempt_at_shutdown, "is in attempt"),
+        (overwrite_a_unique_key, "added twice"),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
+    plant(monkeypatch)
+    with pytest.raises(Violation, match=symptom):
+        for seed in range(40):
+            queue_scenario.run(seed)

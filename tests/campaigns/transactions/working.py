@@ -1,0 +1,190 @@
+"""What the clients of the queue scenario do, and what must be true of their jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from contextlib import suppress
+from functools import partial
+
+from neumann import Job, Transaction
+from neumann.client.delivery import Delivery
+from neumann.errors import LockLost, QueueTimeout
+from neumann.format.command import unpack_value
+from neumann.format.jobs import DUE, FAILED, LEASES, TAKEN, UNIQUE, DueKey, is_timer
+from neumann.format.tuple_keys import split_key
+from tests.campaigns.sim.checkers.violation import require
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.client import SimClient
+
+_QUEUE = "work"
+_EFFECTS = "effects"
+_OPTIONS = {"lease_s": 1.0, "attempts_max": 100, "backoff_s": 0.01}
+_STEADY_CONCURRENCY = 4
+_FAILED_SHARE = 0.15
+
+
+class _Failure(Exception):
+    """The application's own exception."""
+
+
+class Working:
+    """The value of each job is its name. `is_quiet` means that the clients have recovered from all faults."""
+
+    def __init__(self, world: World) -> None:
+        self.is_quiet = False
+        self._world = world
+        self._count = 0
+        self._acknowledged: list[tuple[str, str]] = []
+        self._running: Counter[str] = Counter()
+        self._returned: set[str] = set()
+        self._cancelled: set[str] = set()
+        self._unanswered_cancels: Counter[str] = Counter()
+        self._quiet_jobs: set[str] = set()
+        self._failures: Counter[str] = Counter()
+        self._problems: list[str] = []  # `work` would only log what a handler raises.
+
+    @property
+    def has_idle_worker(self) -> bool:
+        return self._running["steady"] < _STEADY_CONCURRENCY
+
+    # --- producers -------------------------------------------------------------------------------
+
+    async def put(self, db: SimClient) -> None:
+        self._count += 1
+        name = f"job-{self._count}"
+        if self.is_quiet:
+            self._quiet_jobs.add(name)
+        job_id = await db.queue(_QUEUE).put(name, delay_s=db.random.choice((0, 0, 0.3)))
+        self._acknowledged.append((name, job_id))
+
+    async def put_unique(self, db: SimClient) -> None:
+        name = f"unique-{int(self._world.loop.time() * 2)}"
+        job_id = await db.queue(_QUEUE).put(name, unique=name)
+        self._world.counts["duplicates"] += (name, job_id) in self._acknowledged
+        self._acknowledged.append((name, job_id))
+
+    async def cancel(self, db: SimClient) -> None:
+        if not self._acknowledged:
+            return
+        name, job_id = db.random.choice(self._acknowledged[-2:])
+        before = self._waiting_rows(job_id)
+        self._unanswered_cancels[name] += 1
+        was_removed = await db.queue(_QUEUE).cancel(job_id)
+        self._unanswered_cancels[name] -= 1
+        if was_removed:
+            require(name not in self._cancelled, f"{name} was cancelled twice")
+            self._cancelled.add(name)
+            self._world.counts["removed jobs"] += 1
+        else:
+            require(not before & self._waiting_rows(job_id), f"cancel overlooked the waiting {name}")
+
+    # --- workers ---------------------------------------------------------------------------------
+
+    async def work_steadily(self, stop: asyncio.Event) -> None:
+        db = SimClient(self._world, "steady")
+        await db.queue(_QUEUE).work(partial(self._handle, db), _STEADY_CONCURRENCY, stop=stop, **_OPTIONS)
+        require(stop.is_set(), "work ended by itself")
+
+    async def work_briefly(self, db: SimClient) -> None:
+        """Work until a stop or a cancellation, with a grace period that many handlers exceed."""
+        stop = asyncio.Event()
+        duration_s = db.random.uniform(0, 0.4)
+        is_stopped = db.random.random() < 0.5
+        if is_stopped:
+            self._world.loop.call_later(duration_s, stop.set)
+        grace_s = db.random.choice((0, 0.05))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if is_stopped else duration_s):
+                await db.queue(_QUEUE).work(partial(self._handle, db), 2, grace_s, stop, **_OPTIONS)
+        require(not self._running[db.name], "a handler outlived its worker")
+
+    async def take(self, db: SimClient) -> None:
+        """Take one job, unless a cancellation ends the wait."""
+        taking = db.queue(_QUEUE).take(wait_s=db.random.choice((0, 0.1, None)), **_OPTIONS)
+        with suppress(TimeoutError, LockLost, _Failure):
+            async with asyncio.timeout(db.random.uniform(0, 0.3)) as limit, taking as job:
+                limit.reschedule(None)
+                await self._handle(db, job)
+
+    async def die(self, db: SimClient) -> None:
+        """Abandon a job, which only its timer can then recover."""
+        with suppress(QueueTimeout):
+            job = await Delivery(db.transport, _QUEUE, wait_s=0.2, **_OPTIONS).begin()
+            job.claim.lease.stop()
+            self._failures[job.value] += 1
+            self._world.counts["abandoned jobs"] += 1
+
+    async def _handle(self, db: SimClient, job: Job) -> None:
+        async def complete(tx: Transaction) -> None:
+            tx.put(_EFFECTS, name, job.attempts)
+            tx.complete(job)
+
+        name = job.value
+        if name in self._cancelled:
+            self._problems.append(f"{name} was delivered after it was cancelled")
+        if name in self._quiet_jobs and job.attempts != self._failures[name] + 1:
+            self._problems.append(
+                f"{name} is in attempt {job.attempts}, with {self._failures[name]} failures"
+            )
+        self._running[db.name] += 1
+        try:
+            await asyncio.sleep(db.random.choice((0, 0.02, 0.2)))
+            if db.random.random() < _FAILED_SHARE:
+                self._failures[name] += 1
+                raise _Failure
+            if db.random.random() < 0.5:
+                await db.transact(complete)
+            else:
+                self._returned.add(name)
+            self._world.counts["handled jobs"] += 1
+        except asyncio.CancelledError:
+            self._world.counts["interrupted handlers"] += 1
+            raise
+        finally:
+            self._running[db.name] -= 1
+
+    # --- the committed rows ----------------------------------------------------------------------
+
+    def queued_rows(self) -> set[tuple[str, int]]:
+        """Return the key and the revision of each waiting job and each timer."""
+        rows = self._world.committed.model.versions.items()
+        return {
+            (key, versions[-1].revision)
+            for (table, key), versions in rows
+            if table == DUE and versions[-1].value
+        }
+
+    def _waiting_rows(self, job_id: str) -> set[tuple[str, int]]:
+        return {
+            (key, revision) for key, revision in self.queued_rows() if job_id in key and not is_timer(key)
+        }
+
+    def is_drained(self) -> bool:
+        tables = {table for table, _ in self._world.committed.model.rows()}
+        return tables.isdisjoint((DUE, TAKEN, LEASES, FAILED))
+
+    def check(self) -> None:
+        """Check the history of a drained queue."""
+        require(not self._problems, "; ".join(self._problems))
+        rows = self._world.committed.model.versions
+        added: dict[str, dict[str, int]] = defaultdict(dict)
+        keys: dict[str, dict[str, int]] = {}
+        for (table, key), versions in rows.items():
+            first = versions[0]
+            if table == DUE and not is_timer(key):
+                added[unpack_value(first.value)["value"]].setdefault(DueKey.parse(key).job_id, first.revision)
+            elif table == UNIQUE:
+                keys[split_key(key)[1]] = {unpack_value(first.value): first.revision}
+            elif table == LEASES:
+                require(not any(one.value for one in versions[1::2]), f"two workers had the lease {key!r}")
+        for name, job_id in self._acknowledged:
+            require(job_id in added[name], f"{name} was acknowledged with an id that no job has")
+        for name, ids in added.items():
+            require(len(ids) == 1, f"{name} was added twice")
+            effects = len(rows.get((_EFFECTS, name), ()))
+            endings = effects + (name in self._cancelled)
+            require(endings <= 1, f"{name} was completed or cancelled {endings} times")
+            require(endings or name in self._returned or self._unanswered_cancels[name], f"{name} was lost")
+        unique_jobs = {name: ids for name, ids in added.items() if name.startswith("unique")}
+        require(keys == unique_jobs, "a unique key and its job were not written together")
