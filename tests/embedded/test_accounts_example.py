@@ -18,6 +18,15 @@ neumann.open = functools.partial(neumann.open, node_id="a", listen=peers["a"], p
 from accounts_service import app
 """
 
+# The example with a periodic job that raises in its first run.
+WITH_AN_ERROR = """
+from accounts_service import app, users
+async def fail():
+    del users.count
+    raise ValueError
+users.count = fail
+"""
+
 
 def status(instance, method, path):
     with closing(http.client.HTTPConnection("127.0.0.1", instance.port, timeout=60)) as connection:
@@ -29,9 +38,8 @@ def status(instance, method, path):
 
 
 def test_the_service(tmp_path):
-    with Instance(
-        tmp_path / "data", "uvicorn accounts_service:app --port {port}", {"CENSUS_S": "0.1"}
-    ) as app:
+    (tmp_path / "faulty.py").write_text(WITH_AN_ERROR)
+    with Instance(tmp_path / "data", "uvicorn faulty:app --port {port}", {"CENSUS_S": "0.1"}) as app:
         app.start()
         until(lambda: status(app, "GET", "/ready") == 200, "it is ready", 120)
         assert [status(app, "POST", f"/users/{name}") for name in "abca"] == [200, 200, 200, 409]

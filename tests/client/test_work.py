@@ -1,0 +1,217 @@
+"""The shutdown of `work`, outages and lapsed leases. Most tests run on the simulation's clock."""
+
+import asyncio
+import logging
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+import neumann
+import neumann.sync
+from neumann.client.delivery import Delivery
+from neumann.errors import Forbidden, LockLost, OutcomeUnknown, QueueTimeout, Unavailable
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+from tests.campaigns.transactions.client import SimClient
+from tests.campaigns.transactions.scenario import configure
+
+
+class Faulty(SimClient):
+    """Its requests can be refused, or take effect without a response."""
+
+    refusal = None
+    loses_responses = False
+
+    async def send(self, address, method, params):
+        if self.refusal:
+            raise self.refusal
+        response = await super().send(address, method, params)
+        if self.loses_responses:
+            raise OutcomeUnknown("the connection was lost")
+        return response
+
+
+def simulate(script):
+    world = World("work", configure=configure)
+
+    async def run():
+        await form(world)
+        world.calm()
+        db = Faulty(world, "client")
+        await script(db, db.queue("q"))
+
+    with world:
+        world.loop.run(run(), 120.0)
+
+
+@pytest.mark.parametrize("ending", ["stop", "cancel", "cancel twice"])
+@pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
+def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_its_position(ending, suppressed):
+    async def sleep(job):
+        with suppress(*suppressed):
+            await asyncio.sleep(job.value)
+
+    async def script(db, queue):
+        for seconds in (1, 600, 0):
+            await queue.put(seconds)
+        stop = asyncio.Event()
+        grace_s = 600 if ending == "cancel twice" else 1
+        worker = asyncio.create_task(queue.work(sleep, 2, grace_s, stop, attempts_max=1))
+        await asyncio.sleep(0.5)
+        if ending == "stop":
+            stop.set()
+        else:
+            worker.cancel()
+        if ending == "cancel twice":
+            await asyncio.sleep(1)
+            worker.cancel()
+        await asyncio.wait([worker])
+        assert worker.result() is None if ending == "stop" else worker.cancelled()
+        for seconds in (600, 0):
+            async with queue.take(wait_s=0) as job:
+                assert (job.value, job.attempts) == (seconds, 1)
+        assert await db.tables() == []
+
+    simulate(script)
+
+
+def test_work_outlasts_an_outage_and_ends_on_a_permanent_error():
+    async def script(db, queue):
+        handled = asyncio.Queue()
+        job_id = await queue.put(1)
+        db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+        worker = asyncio.create_task(queue.work(handled.put))
+        await asyncio.sleep(12)
+        db.world.network.heal()
+        assert (await handled.get()).id == job_id
+        db.refusal = Forbidden("the token was revoked")
+        with pytest.raises(Forbidden):
+            await worker
+
+    simulate(script)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction):
+    async def script(db, queue):
+        async def complete(tx):
+            tx.complete(job)
+
+        job_id = await queue.put(1)
+        with pytest.raises(LockLost):
+            async with queue.take(lease_s=3, backoff_s=0) as job:
+                db.loses_responses = True
+                await asyncio.sleep(3.1)
+                db.loses_responses = False
+                assert job.is_lost
+                assert await db.count("neumann_jobs_leases") == 1
+                if in_transaction:
+                    await db.transact(complete)
+        async with queue.take(wait_s=10) as again:
+            assert (again.id, again.attempts) == (job_id, 2)
+
+    simulate(script)
+
+
+def test_the_last_attempt_of_a_dead_worker_is_logged(caplog, monkeypatch):
+    # The simulation keeps log records from the root logger.
+    monkeypatch.setattr(logging.getLogger("neumann.client.queue"), "handlers", [caplog.handler])
+
+    async def script(db, queue):
+        job_id = await queue.put(1)
+        job = await Delivery(db.transport, "q", 1, None, 1, 0).begin()
+        job.claim.lease.stop()
+        with pytest.raises(QueueTimeout):
+            async with queue.take(wait_s=3):
+                pass
+        assert [one.levelname for one in caplog.records if job_id in one.getMessage()] == ["WARNING"]
+
+    simulate(script)
+
+
+def test_a_duplicate_does_not_prolong_a_unique_key():
+    async def script(db, queue):
+        first = await queue.put(1, unique="key", unique_s=2)
+        await asyncio.sleep(1.5)
+        assert await queue.put(2, unique="key") == first
+        await asyncio.sleep(1.5)
+        assert await queue.put(3, unique="key") != first
+
+    simulate(script)
+
+
+async def test_the_coroutine_of_a_lambda_runs_and_its_own_cancellation_is_a_failure(tmp_path):
+    stop = asyncio.Event()
+
+    async def handle(attempts):
+        if attempts == 1:
+            raise asyncio.CancelledError
+        stop.set()
+
+    async with neumann.open(tmp_path) as db, asyncio.timeout(60):
+        await db.queue("q").put(1)
+        await db.queue("q").work(lambda job: handle(job.attempts), stop=stop, backoff_s=0)
+        assert await db.tables() == []
+
+
+async def test_close_returns_the_job_of_an_async_handler(tmp_path):
+    running = asyncio.Event()
+
+    async def handle(job):
+        running.set()
+        await asyncio.Event().wait()
+
+    async with neumann.open(tmp_path) as db:
+        await db.queue("q").put(1)
+        worker = asyncio.create_task(db.queue("q").work(handle, lease_s=600))
+        await running.wait()
+    with pytest.raises(Unavailable):
+        await worker
+    async with neumann.open(tmp_path) as db, db.queue("q").take(wait_s=0) as job:
+        assert job.attempts == 1
+
+
+async def test_a_handler_may_close_the_store(tmp_path):
+    closed = asyncio.Event()
+
+    async def handle(job):
+        await db.close()
+        closed.set()
+
+    async with neumann.open(tmp_path) as db, asyncio.timeout(60):
+        await db.queue("q").put(1)
+        with pytest.raises(Unavailable):
+            await db.queue("q").work(handle)
+        await closed.wait()
+
+
+def test_the_exit_of_a_handler_ends_work_and_leaves_the_store_usable(tmp_path):
+    with neumann.sync.open(tmp_path) as db:
+        db.queue("q").put(1)
+        with pytest.raises(SystemExit):
+            db.queue("q").work(sys.exit, attempts_max=1)
+        assert len(list(db.queue("q").failed())) == 1
+
+
+INTERRUPTED = """
+import signal, sys, threading, time, neumann.sync
+def handle(job):
+    time.sleep(0.1)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    time.sleep(0.3)
+    db.put("done", "job", True)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with neumann.sync.open(sys.argv[1]) as db:
+    db.queue("q").put(1)
+    try:
+        db.queue("q").work(handle)
+    except KeyboardInterrupt:
+        print(*db.tables())
+"""
+
+
+def test_ctrl_c_waits_for_the_running_job(tmp_path):
+    output = subprocess.check_output([sys.executable, "-c", INTERRUPTED, tmp_path], text=True, timeout=120)
+    assert output.split() == ["done"]

@@ -1,0 +1,189 @@
+"""Queues with a model, unique jobs, and `work` with handlers that run in threads."""
+
+import logging
+import math
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from datetime import date
+
+import pytest
+
+from neumann.errors import BadInput, ModelMismatch, QueueTimeout, TooLarge, Unavailable
+from tests.contract import covers
+from tests.contract.test_closing import WAIT_S, in_background
+from tests.support.apps import until
+
+
+@dataclass
+class Mail:
+    to: str
+    day: date = date(2026, 1, 2)
+
+
+def assert_nothing_is_due(queue):
+    with pytest.raises(QueueTimeout), queue.take(wait_s=0):
+        pass
+
+
+def logged(caplog, level, job_id):
+    return [record for record in caplog.records if record.levelno == level and job_id in record.getMessage()]
+
+
+def test_a_queue_with_a_model_takes_and_delivers_its_instances(db, name):
+    queue = db.queue(name, Mail)
+    queue.put(Mail("ann"))
+    db.transact(lambda tx: tx.queue(name, Mail).put(Mail("bob")))
+    with pytest.raises(ModelMismatch):
+        queue.put(Mail(1))
+    with pytest.raises(ModelMismatch):
+        db.transact(lambda tx: tx.queue(name, Mail).put({"to": "eve"}))
+    with pytest.raises(BadInput):
+        db.queue(name, dict)
+    with pytest.raises(KeyError), queue.take(attempts_max=1):
+        raise KeyError
+    (failed,) = queue.failed()
+    assert failed.value == Mail("ann")
+    queue.retry(failed.id)
+    for recipient in ("bob", "ann"):
+        with queue.take() as job:
+            assert job.value == Mail(recipient)
+    assert_nothing_is_due(queue)
+
+
+def test_a_job_that_does_not_fit_uses_its_attempts_and_blocks_no_other(db, name, caplog):
+    misfit = db.queue(name).put({"to": 1})
+    queue = db.queue(name, Mail)
+    queue.put(Mail("ann"))
+    with queue.take(attempts_max=1) as job:
+        assert job.value == Mail("ann")
+    assert [(job.id, job.value, job.attempts) for job in queue.failed()] == [(misfit, {"to": 1}, 1)]
+    assert logged(caplog, logging.WARNING, misfit)
+
+
+def test_a_copy_of_a_job_has_its_fields_but_no_lease(db, name):
+    db.queue(name, Mail).put(Mail("ann"))
+    with db.queue(name, Mail).take() as job:
+        copy = pickle.loads(pickle.dumps(job))
+        assert asdict(copy) == asdict(job)
+        assert copy.is_lost and not job.is_lost
+        with pytest.raises(BadInput):
+            db.transact(lambda tx: tx.complete(copy))
+
+
+def test_a_unique_key_adds_one_job_and_outlasts_it(db, name):
+    queue = db.queue(name)
+    with ThreadPoolExecutor(16) as pool:
+        (job_id,) = set(pool.map(lambda number: queue.put(number, unique="key"), range(16)))
+    with queue.take() as job:
+        assert job.id == job_id
+    assert queue.put("again", unique="key") == job_id
+    assert db.queue(f"{name}/other").put(1, unique="key") != job_id
+    assert_nothing_is_due(queue)
+
+
+def test_a_refused_job_does_not_use_its_key(db, name):
+    queue = db.queue(name)
+    for bad in ({"unique": ""}, {"unique": 1}, {"unique_s": 0}, {"unique_s": math.inf}):
+        with pytest.raises(BadInput):
+            queue.put("refused", **{"unique": "key"} | bad)
+    with pytest.raises(TooLarge):
+        queue.put(bytes(2**20), unique="key")
+    queue.put("accepted", unique="key")
+    with queue.take(wait_s=WAIT_S) as job:
+        assert job.value == "accepted"
+
+
+@covers("Queue.work")
+def test_work_runs_jobs_concurrently_and_finishes_them_after_stop(db, name):
+    queue = db.queue(name, Mail)
+    stop = threading.Event()
+    together = threading.Barrier(3, action=stop.set)
+    for recipient in "abcd":
+        queue.put(Mail(recipient))
+
+    def send(job):
+        together.wait(WAIT_S)
+        db.put(name, job.value.to, job.attempts)
+
+    queue.work(send, concurrency=3, grace_s=math.inf, stop=stop)
+    assert [row.key for row in db.scan(name)] == ["a", "b", "c"]
+    with queue.take() as job:
+        assert (job.value.to, job.attempts) == ("d", 1)
+    assert_nothing_is_due(queue)
+
+
+@pytest.mark.parametrize("error", [BadInput("of the handler"), StopIteration()], ids=["store", "iterator"])
+def test_work_logs_each_exception_and_the_permanent_failure(db, name, caplog, error):
+    queue = db.queue(name)
+    job_id = queue.put(1)
+    stop = threading.Event()
+
+    def fail(job):
+        if job.attempts == 2:
+            stop.set()
+        raise error
+
+    queue.work(fail, stop=stop, attempts_max=2, backoff_s=0)
+    assert [job.attempts for job in queue.failed()] == [2]
+    assert [bool(record.exc_info) for record in logged(caplog, logging.ERROR, job_id)] == [True, True]
+    assert len(logged(caplog, logging.WARNING, job_id)) == 1
+
+
+def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
+    queue = db.queue(name)
+    queue.put(1)
+    stop = threading.Event()
+    may_return = threading.Event()
+    jobs = []
+
+    def linger(job):
+        jobs.append(job)
+        stop.set()
+        may_return.wait(WAIT_S)
+
+    queue.work(linger, grace_s=0, stop=stop)
+    assert not jobs[0].is_lost
+    assert_nothing_is_due(queue)
+    may_return.set()
+    until(lambda: queue.counts().running == 0, "the job is done")
+    assert queue.counts().waiting == queue.counts().delayed == 0
+
+
+def test_close_ends_work_without_a_grace_period(open_handle, name):
+    handle = open_handle()
+    handle.queue(name).put(1)
+    may_return = threading.Event()
+    jobs = []
+
+    def linger(job):
+        jobs.append(job)
+        may_return.wait()
+
+    outcome = in_background(lambda: handle.queue(name).work(linger, concurrency=2, grace_s=600))
+    until(lambda: jobs, "the handler runs")
+    handle.close()
+    assert isinstance(outcome.exception(WAIT_S), Unavailable)
+    assert jobs[0].is_lost
+    may_return.set()
+
+
+def test_work_with_bad_arguments_takes_no_job(db, variant, name):
+    def generator(job):
+        yield
+
+    async def coroutine(job):
+        pass
+
+    queue = db.queue(name)
+    queue.put(1)
+    mistakes = [{"concurrency": 0}, {"grace_s": -1}, {"stop": True}, {"lease_s": 0}]
+    mistakes += [{"handler": None}, {"handler": generator}]
+    if variant.api == "sync":
+        mistakes.append({"handler": coroutine})
+    for mistake in mistakes:
+        with pytest.raises(BadInput):
+            queue.work(**{"handler": id} | mistake)
+    with queue.take() as job:
+        assert job.attempts == 1
