@@ -14,9 +14,10 @@ from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.connecting import connect, connect_option
 from neumann.cli.rows.node_rows import NodeRows
+from neumann.client.backlog import node_cannot_count
 from neumann.client.jobs import queue_name
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput, ConditionFailed, Unavailable
+from neumann.errors import BadInput, ConditionFailed, NotFound, Unavailable
 from neumann.format.job_states import STATES
 from neumann.format.jobs import FAILED
 from neumann.format.tuple_keys import key, split_key
@@ -97,7 +98,10 @@ def _stopped_store(call: Call) -> StoppedStore | None:
 def _counts(call: Call, queue: str) -> dict[str, Any]:
     if stopped := _stopped_store(call):
         return counts_to_json(count_jobs(stopped.view, time.time_ns(), queue))
-    return dict(call.node.get("/admin/jobs", {"queue": queue}).body)
+    try:
+        return dict(call.node.get("/admin/jobs", {"queue": queue}).body)
+    except NotFound as error:
+        raise node_cannot_count() from error
 
 
 def _counts_text(queues: Sequence[Mapping[str, Any]]) -> str:

@@ -23,9 +23,12 @@ async def counts(transport: Transport, queue: str) -> JobCounts:
     except NeumannError as error:
         if not is_from_old_node(error):
             raise
-        raise RefusedByState(
-            "the node runs a release that cannot count jobs", remedy="upgrade every node to 0.5.0 or later"
-        ) from error
+        raise node_cannot_count() from error
+
+
+def node_cannot_count() -> RefusedByState:
+    message = "the node runs a release that cannot count jobs"
+    return RefusedByState(message, remedy="upgrade every node to 0.5.0 or later")
 
 
 class JobPages:
