@@ -140,6 +140,20 @@ def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
             compare_disks(cluster)
 
 
+@pytest.mark.slow
+def test_an_older_node_refuses_find_and_still_runs_transactions(tmp_path, release_of):
+    with Cluster(tmp_path) as cluster:
+        cluster.start("--bootstrap", launcher=release_of("0.4.0").launcher)
+        cluster.wait_voters(3)
+        with neumann.sync.connect(cluster.leader().address) as db:
+            db.transact(lambda tx: tx.get("t", "a") or tx.put("t", "a", {"n": 1}))
+            with pytest.raises(RefusedByState):
+                list(db.find("t", {"n": 1}))
+            with pytest.raises(RefusedByState):
+                db.count("t")
+            assert db.get("t", "a").value == {"n": 1}
+
+
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
     writers = [Writer(f"w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:
