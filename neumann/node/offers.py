@@ -78,14 +78,12 @@ class Offers:
                 if row_key := await dispatcher.next_key(request):
                     if version := await self._get(DUE, row_key, True):
                         return row_key, version
-                elif request.is_withdrawn:
-                    break
                 elif is_current:
                     return None
                 else:
                     await self._reads.barrier()
                     is_current = True
-        raise Unavailable("this request for a job was withdrawn, or sent again", remedy="try again")
+        raise _withdrawn()
 
     def _dispatcher(self, queue: str) -> _Dispatcher:
         known = self._dispatchers.get(queue)
@@ -97,6 +95,10 @@ class Offers:
             self._dispatchers = {name: one for name, one in self._dispatchers.items() if one.requests}
         self._dispatchers[queue] = _Dispatcher(queue, self._reads, self._scans)
         return self._dispatchers[queue]
+
+
+def _withdrawn() -> Unavailable:
+    return Unavailable("this request for a job was withdrawn, or sent again", remedy="try again")
 
 
 @dataclass(slots=True, eq=False)
@@ -163,7 +165,7 @@ class _Dispatcher:
         """End the request and the offer of this ticket. `skipped` is a key that could not be claimed."""
         if request := self.requests.pop(ticket, None):
             request.is_withdrawn = True
-            self._answer(request, "")
+            self._fail(request, _withdrawn())
         for row_key in [row_key for row_key, hold in self._holds.items() if hold.ticket == ticket]:
             self._release(row_key)
         if skipped and skipped in self._head:
@@ -180,10 +182,8 @@ class _Dispatcher:
                 if self._waiting:
                     await self._head.wait(next_s - self._loop.time(), self._woken)
         except Exception as error:
-            for result in self._waiting.values():
-                if not result.done():
-                    result.set_exception(error)
-            self._waiting.clear()
+            for request in list(self._waiting):
+                self._fail(request, error)
 
     async def _dispatch(self) -> float:
         """Answer the requests that need not wait, and return when to look at the others again."""
@@ -221,6 +221,11 @@ class _Dispatcher:
         result = self._waiting.pop(request, None)
         if result is not None and not result.done():
             result.set_result(row_key)
+
+    def _fail(self, request: _Request, error: Exception) -> None:
+        result = self._waiting.pop(request, None)
+        if result is not None and not result.done():
+            result.set_exception(error)
 
     def _release(self, row_key: str) -> None:
         self._holds.pop(row_key, None)
