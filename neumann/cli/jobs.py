@@ -17,7 +17,7 @@ from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.backlog import node_cannot_count
 from neumann.client.jobs import queue_name
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput, ConditionFailed, NotFound, Unavailable
+from neumann.errors import BadInput, ConditionFailed, Unavailable
 from neumann.format.job_states import STATES
 from neumann.format.jobs import FAILED
 from neumann.format.tuple_keys import key, split_key
@@ -100,7 +100,9 @@ def _counts(call: Call, queue: str) -> dict[str, Any]:
         return counts_to_json(count_jobs(stopped.view, time.time_ns(), queue))
     try:
         return dict(call.node.get("/admin/jobs", {"queue": queue}).body)
-    except NotFound as error:
+    except BadInput as error:
+        if not error.message.endswith(": Not Found"):  # An unknown route has no error code of its own.
+            raise
         raise node_cannot_count() from error
 
 
