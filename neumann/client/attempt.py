@@ -8,7 +8,7 @@ passed on, and now and then during a long run. Only a run on a pinned view (retr
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -71,8 +71,6 @@ class Found:
         return self.query.table
 
     def ranges(self) -> list[Range]:
-        if len(self.keys) > _FOUND_KEYS_MAX:  # This bounds the size of the commit, and the time of its check.
-            return [(self.table, "", "")]
         return [self.query, *((self.table, key, key + NEXT) for key in self.keys)]
 
 
@@ -280,7 +278,15 @@ class Attempt:
         return operations
 
     def _scanned(self) -> Scanned:
-        return Scanned(self._since or 0, [each for span in self.spans for each in span.ranges()])
+        """A table with many found rows becomes one range, because the node parses all ranges in one step."""
+        found = Counter[str]()
+        for span in self.spans:
+            if isinstance(span, Found):
+                found[span.table] += len(span.keys)
+        whole_tables = [table for table, count in found.items() if count > _FOUND_KEYS_MAX]
+        ranges = [each for span in self.spans if span.table not in whole_tables for each in span.ranges()]
+        ranges += [(table, "", "") for table in whole_tables]
+        return Scanned(self._since or 0, ranges)
 
 
 @contextmanager

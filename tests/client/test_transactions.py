@@ -174,6 +174,17 @@ async def test_find_conflicts_only_with_returned_rows_and_matches_in_the_part_it
         )
 
 
+async def test_finds_that_together_return_many_rows_are_checked_as_their_whole_table(db):
+    await db.batch(neumann.Put("t", str(n), {"open": True}) for n in range(1000))
+
+    async def find_repeatedly(times, tx):
+        return [row.key for _ in range(times) async for row in tx.find("t", {"open": True})]
+
+    for times, table, runs in [(10, "t", 1), (11, "t", 2), (11, "tt", 1)]:
+        change = partial(db.put, table, "new", {"open": False})
+        assert await runs_with(db, partial(find_repeatedly, times), change, writes=True) == runs
+
+
 async def test_find_then_put_keeps_a_field_unique_through_a_follower(tmp_path):
     async def register(key, tx):
         if not [row async for row in tx.find("t", {"email": "ann@example.org"})]:

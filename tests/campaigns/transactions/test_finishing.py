@@ -90,6 +90,20 @@ async def test_an_idle_view_expires_and_the_run_restarts(world, db):
 
 
 @simulated
+async def test_a_function_that_idles_until_every_view_is_lost_gives_up(world, db):
+    async def read(tx):
+        await tx.get("t", "a")
+        await db.put("t", "a", 1)
+        await asyncio.sleep(IDLE_S + 1)
+        await tx.get("t", "b")
+
+    with pytest.raises(Unavailable) as raised:
+        await db.transact(read)
+    assert raised.value.detail == {"reason": "view_lost", "attempts": 6}
+    assert views(world) == 0
+
+
+@simulated
 async def test_a_pinned_run_checks_its_fence(world, db):
     lock = db.lock("job", ttl=60)
     held = await lock.__aenter__()
