@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from copy import copy
 from typing import Any
 
 from neumann.errors import BadInput
@@ -52,7 +53,8 @@ class Ranges:
             before = writes.decoded_bytes
             is_written = self.are_written_by(writes)
             if budget is not None:
-                budget.spend(writes.decoded_bytes - before + _WORK_PER_FRAME + len(self.spans))
+                search = min(len(self.spans), writes.frame_bytes)  # The shorter side limits a search.
+                budget.spend(writes.decoded_bytes - before + _WORK_PER_FRAME + search)
             if is_written:
                 return False
             self.since = last_index
@@ -61,14 +63,24 @@ class Ranges:
         return True
 
     async def catch_up(self, changes: RecentChanges, budget: Budget) -> bool:
-        """`advance` over all applied entries, in steps that do not hold the event loop for long."""
-        while True:
-            while budget.is_spent and self.since < changes.applied:
-                await asyncio.sleep(0)
-            if not self.advance(changes, budget):
-                return False
-            if not budget.is_spent or self.since >= changes.applied:
-                return True
+        """`advance` over all applied entries, in steps that do not hold the event loop for long.
+
+        Entries that are applied meanwhile are checked as they come, outside the budget. Otherwise a busy
+        writer would stay ahead of the check until the history is gone."""
+        backlog_end = changes.applied
+        if self._bounds and self.since < backlog_end:
+            arrivals = copy(self)
+            arrivals.since = backlog_end
+            while self.since < backlog_end:
+                while budget.is_spent:
+                    await asyncio.sleep(0)
+                    arrivals.advance(changes)  # It stops before a conflict, which the last step reports.
+                if not self.advance(changes, budget):
+                    return False
+                if not budget.is_spent:
+                    return True
+            self.since = max(self.since, arrivals.since)
+        return self.advance(changes)
 
 
 class Budget:

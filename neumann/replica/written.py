@@ -34,6 +34,10 @@ class AppliedWrites:
         self._sorted: dict[Order, _PackedList] = {}
         self.decoded_bytes = 0
 
+    @property
+    def frame_bytes(self) -> int:
+        return self._frame.header.body_bytes
+
     def touch(self, order: Order, bounds: Bounds) -> bool:
         """Return whether one of the writes is within the bounds."""
         if order not in self._sorted:
@@ -47,7 +51,7 @@ class AppliedWrites:
     def _decode(self) -> Iterable[tuple[str, bytes | None]]:
         rows: dict[str, Version] = {}
         derive_rows(self._frame.header, decode_body(self._frame.body), frozenset(self._skipped), rows)
-        self.decoded_bytes += self._frame.header.body_bytes
+        self.decoded_bytes += self.frame_bytes
         return ((row, version[0]) for row, version in rows.items())
 
 
