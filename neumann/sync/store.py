@@ -563,7 +563,8 @@ class Store:
         """Run `function(tx)` as one strictly serializable transaction.
 
         After a conflict the function runs again, so it should have no side effects. If it raises, nothing is
-        written.
+        written. A function that only reads is repeated on a pinned view, where it cannot conflict, even if
+        `timeout_s` has passed.
 
         Args:
             function: A plain function that reads and writes through `tx`.
