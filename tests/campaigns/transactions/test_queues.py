@@ -35,7 +35,10 @@ def use_an_attempt_at_shutdown(patch):
 
 
 def overwrite_a_unique_key(patch):
-    patch.setattr("neumann.client.unique_jobs.Put", lambda *row, if_absent, **others: Put(*row, **others))
+    def unconditional(table, key, value, if_absent, expires_in):
+        return Put(table, key, value, expires_in=expires_in)
+
+    patch.setattr("neumann.client.unique_jobs.Put", unconditional)
 
 
 @pytest.mark.parametrize(
