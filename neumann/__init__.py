@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from neumann.client.rows import Operation
     from neumann.client.tables import Table
     from neumann.client.transaction import Transaction, TransactionQueue, TransactionTable
+    from neumann.client.worker import StopEvent
     from neumann.embedded.in_process import EmbeddedStore
     from neumann.embedded.shared import SharedStore
     from neumann.env.owner import PathLike
@@ -70,10 +71,10 @@ __all__ = [
     "Job", "JobCounts", "JobState", "Listing", "MemberStatus", "NeumannError", "Operation", "Params",
     "PastState", "PathLike", "Pin", "Problem", "Progress", "ProtectionStatus", "Put", "QueryResult", "Queue",
     "Repository", "RestorableWindow", "RestorePoint", "RestoreResult", "RevertResult", "Row", "RowChange",
-    "RowChanges", "SharedStore", "SqlValue", "Status", "StepResult", "Store", "SyncQueue", "SyncTable",
-    "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo", "Transaction",
-    "TransactionQueue", "TransactionTable", "TypedRow", "Verdict", "Verification", "Window", "__version__",
-    "connect", "key", "open", "split_key",
+    "RowChanges", "SharedStore", "SqlValue", "Status", "StepResult", "StopEvent", "Store", "SyncQueue",
+    "SyncTable", "SyncTransaction", "SyncTransactionTable", "SyncWatch", "Table", "TimelineInfo",
+    "Transaction", "TransactionQueue", "TransactionTable", "TypedRow", "Verdict", "Verification", "Window",
+    "__version__", "connect", "key", "open", "split_key",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -95,6 +96,7 @@ _EXPORTS = {
     "client.rows": "Operation",
     "client.tables": "Table",
     "client.transaction": "Transaction TransactionQueue TransactionTable",
+    "client.worker": "StopEvent",
     "embedded.in_process": "EmbeddedStore",
     "embedded.shared": "SharedStore",
     "env.owner": "PathLike",

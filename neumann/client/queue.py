@@ -13,7 +13,7 @@ from neumann.client.jobs import Job, V, decode_listed, job_codec, new_job, queue
 from neumann.client.rows import Delete, Row
 from neumann.client.transport import Transport
 from neumann.client.unique_jobs import put_unique
-from neumann.client.worker import Event, Worker
+from neumann.client.worker import StopEvent, Worker
 from neumann.errors import ConditionFailed
 from neumann.format import command
 from neumann.format.job_states import JobCounts, JobState
@@ -98,7 +98,7 @@ class Queue(Generic[V]):
         handler: Callable[[Job[V]], object],
         concurrency: int = 1,
         grace_s: float = 20,
-        stop: Event | None = None,
+        stop: StopEvent | None = None,
         *,
         lease_s: float = 30,
         attempts_max: int = 5,

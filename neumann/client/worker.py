@@ -28,10 +28,11 @@ _CLEANUP_S = 5.0
 """How long `work` waits, after the grace period, for cancelled handlers and the return of their jobs."""
 
 
-class Event(Protocol):
-    """An event of `asyncio`, `threading` or `multiprocessing`."""
+class StopEvent(Protocol):
+    """The `stop` of `work`: an event of `asyncio`, `threading` or `multiprocessing`."""
 
-    def is_set(self) -> bool: ...
+    def is_set(self) -> bool:
+        """Return whether the worker should stop."""
 
 
 class _Phase(Enum):
@@ -70,7 +71,7 @@ class Worker:
         handler: Callable[[Job], object],
         concurrency: int,
         grace_s: float,
-        stop: Event | None,
+        stop: StopEvent | None,
     ) -> None:
         check_handler(handler)
         if (arguments.count("concurrency", concurrency) or 0) < 1:

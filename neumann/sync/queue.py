@@ -11,7 +11,7 @@ from neumann.client import arguments, backlog
 from neumann.client.delivery import Delivery
 from neumann.client.jobs import Job, V, decode_listed, job_codec, queue_name
 from neumann.client.queue import Queue
-from neumann.client.worker import Event, Worker, check_handler, is_async
+from neumann.client.worker import StopEvent, Worker, check_handler, is_async
 from neumann.errors import BadInput, Unavailable
 from neumann.format.job_states import JobCounts, JobState
 from neumann.sync.transport import BlockingTransport, finish
@@ -92,7 +92,7 @@ class SyncQueue(Generic[V]):
         handler: Callable[[Job[V]], object],
         concurrency: int = 1,
         grace_s: float = 20,
-        stop: Event | None = None,
+        stop: StopEvent | None = None,
         *,
         lease_s: float = 30,
         attempts_max: int = 5,
