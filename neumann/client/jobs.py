@@ -57,23 +57,21 @@ class Job(Generic[V]):
 
 @dataclass(eq=False)
 class Claim:
-    """The rows by which one delivery holds its job. A transaction that finishes it sets `is_completed`."""
+    """The rows by which one delivery holds its job. A transaction that finishes it sets `is_completed`.
+
+    `has_lapsed` means that the block has seen `is_lost`, and so may have given up on the job. Otherwise only
+    the row of the lease decides whether the job can be completed."""
 
     lease: Lease
     timer_key: str
     is_completed: bool = False
-    _was_invalid: bool = False
+    has_lapsed: bool = False
 
     def is_valid(self) -> bool:
         """Return whether the lease lasts. Once this is false, a late renewal does not change it."""
         if not self.lease.is_valid():
-            self._was_invalid = True
-        return not self._was_invalid
-
-    @property
-    def has_lapsed(self) -> bool:
-        """Whether the block may have given up on the job, even if the row of its lease still exists."""
-        return self._was_invalid or self.lease.lost is not None
+            self.has_lapsed = True
+        return not self.has_lapsed
 
     def removal(self) -> list[Delete]:
         """Return the operations that end this delivery. They fail if it has lost its lease."""

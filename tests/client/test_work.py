@@ -115,6 +115,18 @@ def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction)
     simulate(script)
 
 
+def test_a_block_that_never_saw_its_lease_lapse_completes_its_job():
+    async def script(db, queue):
+        await queue.put(1)
+        async with queue.take(lease_s=3):
+            db.loses_responses = True
+            await asyncio.sleep(3.1)
+            db.loses_responses = False
+        assert await db.tables() == []
+
+    simulate(script)
+
+
 def test_the_last_attempt_of_a_dead_worker_is_logged(caplog, monkeypatch):
     # The simulation keeps log records from the root logger.
     monkeypatch.setattr(logging.getLogger("neumann.client.queue"), "handlers", [caplog.handler])
