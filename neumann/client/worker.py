@@ -207,9 +207,23 @@ class Worker:
         if slot.cancelling():  # A handler that suppresses its cancellation has not done its job either.
             await delivery.put_back()
             return
+        if error is None:
+            await self._complete(delivery, job)
+            return
         await delivery.end(error)
-        if error is not None and not isinstance(error, Exception | asyncio.CancelledError):
+        if not isinstance(error, Exception | asyncio.CancelledError):
             raise error
+
+    async def _complete(self, delivery: Delivery, job: Job) -> None:
+        """Keep trying during an outage, because the job would otherwise run again, or count as failed."""
+        while True:
+            try:
+                return await delivery.end(None)
+            except NeumannError as error:
+                if isinstance(error, LockLost) or not is_transient(error) or self._should_stop():
+                    raise
+                log.warning("job %s of the queue %r cannot be completed yet: %s", job.id, job.queue, error)
+            await asyncio.sleep(AGAIN_S)
 
     async def _call(self, slot: _Slot, thread: CallThread, job: Job) -> BaseException | None:
         """Call the handler, and return what it raised."""

@@ -127,6 +127,24 @@ def test_a_block_that_never_saw_its_lease_lapse_completes_its_job():
     simulate(script)
 
 
+def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
+    async def script(db, queue):
+        async def handle(job):
+            db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+
+        await queue.put(1)
+        stop = asyncio.Event()
+        worker = asyncio.create_task(queue.work(handle, stop=stop))
+        await asyncio.sleep(8)
+        db.world.network.heal()
+        await asyncio.sleep(6)
+        stop.set()
+        await worker
+        assert await db.tables() == []
+
+    simulate(script)
+
+
 def test_the_last_attempt_of_a_dead_worker_is_logged(caplog, monkeypatch):
     # The simulation keeps log records from the root logger.
     monkeypatch.setattr(logging.getLogger("neumann.client.queue"), "handlers", [caplog.handler])
