@@ -83,9 +83,12 @@ class JobPages:
 
 
 def _job_of(row: Row) -> Job:
-    """Return the job in a row of `DUE`, `TAKEN` or `FAILED`."""
+    """Return the job in a row of `DUE`, `TAKEN` or `FAILED`. A malformed row is listed too, for `cancel`."""
     queue, *_, job_id = split_key(row.key)
-    return Job(queue, job_id, row.value["value"], row.value["attempts"], row.value["error"])
+    match row.value:
+        case {"value": value, "attempts": int() as attempts, "error": str() as error}:
+            return Job(queue, job_id, value, attempts, error)
+    return Job(queue, job_id, row.value, 0, "its row is malformed")
 
 
 async def cancel(transport: Transport, queue: str, job_id: str) -> bool:

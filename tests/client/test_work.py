@@ -145,6 +145,17 @@ def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
     simulate(script)
 
 
+def test_a_malformed_job_can_be_listed_and_cancelled():
+    async def script(db, queue):
+        await db.put("neumann_jobs_due", neumann.key("q", 1, "malformed"), 7)
+        job_id = await queue.put(1)
+        listed = [(job.id, job.value, bool(job.error)) async for job in queue.jobs("waiting")]
+        assert listed == [("malformed", 7, True), (job_id, 1, False)]
+        assert await queue.cancel("malformed")
+
+    simulate(script)
+
+
 def test_the_last_attempt_of_a_dead_worker_is_logged(caplog, monkeypatch):
     # The simulation keeps log records from the root logger.
     monkeypatch.setattr(logging.getLogger("neumann.client.queue"), "handlers", [caplog.handler])
