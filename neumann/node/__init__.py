@@ -23,6 +23,10 @@ inputs.py      the types of their inputs
 operations.py  what the leader does for them
 published.py   read access to published snapshots; counting.py counts their rows
 queries.py     scans, SQL, exact counts; transactions.py validates what a transaction has read
+views.py       pinned views, on which transactions run after a conflict
+finding.py     `find` and `count`
+offers.py      offers each due job to one worker at a time; queue_head.py has a queue's first keys
+job_counter.py counts the jobs of each queue
 watching.py    watches
 log_reads.py   the log for wal-receive, and its restore points
 status.py      what a node reports about itself; change_log.py logs when that changes

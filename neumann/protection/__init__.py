@@ -5,11 +5,12 @@
     stream.py       uploads committed frames and sealed segments
     monitor.py      schedules probes, and compares their findings with the leader's log
     probe.py        reads what a restore of `latest` needs, in a few requests
-    rivals.py       looks whether `latest` means this timeline
+    rivals.py       looks whether `latest` means this timeline; seen_rivals.py records its competitors
     log_files.py    blocking operations on the log in the repository
     hedging.py      runs those in threads, and repeats one that hangs
     failures.py     the steps that are failing now
-    jobs.py         backup, verification, expiry and listing, in a worker process
+    jobs.py         backup, verification, expiry and listing, in a worker process;
+                    expiry_schedule.py decides when a short run expires backups
     copy_watch.py   reports the last off-site copy, and whether it is overdue
     listings.py     `backup-list` for the web console
 

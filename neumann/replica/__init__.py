@@ -9,7 +9,10 @@ applier.py     applies committed frames and replies to clients
 reader.py      linearizable reads
 leader.py      what a leader starts automatically: markers, seals, membership changes
 expiry.py      deletes expired rows; ages.py measures their age
+expiry_note.py notes the rows that expire first, so that a start need not read all of them
 changes.py     recent changes for watches; watch_history.py keeps them across a restart
+ranges.py      whether a transaction's ranges were written to; written.py sorts a frame's writes for that
+indexes.py     the indexes of `find`; index.py builds one and keeps it current
 archiving.py   the leader's side of the archive
 snapshots.py   takes and publishes snapshots, and drops old log segments
 scrub.py       reads all files to detect corruption; repair.py fetches intact copies from peers
