@@ -13,8 +13,8 @@ from bench.harness.measured import Measured, tell
 from bench.harness.processes import Together, in_processes
 from bench.harness.stage import OURS, THEIRS, Stage
 
-_JOBS = 2000
-_JOBS_QUICK = 1000
+_JOBS = 1000
+_JOBS_QUICK = 500
 _BATCH_JOBS = 100
 _MEANINGS = {
     "processes_16_ratio": "16 processes over one",
