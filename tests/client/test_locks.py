@@ -182,6 +182,6 @@ async def test_waiters_poll_when_the_node_refuses_more_watchers(tmp_path):
             async with db.lock("job", ttl=3):
                 served.append(number)
 
-        with node.watching._calls.take():
+        with node.watching.calls.take():
             await asyncio.gather(*map(work, range(3)))
         assert served == [0, 1, 2]
