@@ -61,9 +61,9 @@ def test_settings_of_an_embedded_store(tmp_path: Path) -> None:
         db.put("t", "k", b"x" * 1000)
         with pytest.raises(TooLarge):
             db.put("t", "k", b"x" * 1100)
-    with pytest.raises(Unavailable, match="'n1'"), neumann.sync.open(data):
+    with pytest.raises(Unavailable, match="'n1'"), neumann.sync.open(data, node_id="other"):
         pass
-    with neumann.sync.open(data, node_id="n1") as db:
+    with neumann.sync.open(data) as db:  # it adopts the name of the sole member
         assert db.get("t", "k") is not None
     with pytest.raises(ConfigError) as unknown:
         neumann.sync.open(data, value_byte_max=1)
