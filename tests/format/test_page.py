@@ -234,7 +234,8 @@ def test_numbers_in_the_prose() -> None:
 
 def test_links_of_the_page_lead_somewhere() -> None:
     titles = {
-        re.sub(r"[^a-z0-9 -]", "", t.lower()).replace(" ", "-") for t in re.findall(r"^## (.*)$", TEXT, re.M)
+        re.sub(r"[^a-z0-9 -]", "", t.lower()).replace(" ", "-")
+        for t in re.findall(r"^###? (.*)$", TEXT, re.M)
     }
     assert set(re.findall(r"\(#([a-z-]+)\)", TEXT)) <= titles
     for path in re.findall(r"`(\w+/\w+\.py)`", TEXT):
