@@ -64,7 +64,8 @@ async def test_no_node_repeats_the_text_of_a_backend(store, tmp_path, free_ports
             own = replace(config.node, admin_listen=f"127.0.0.1:{free_ports(1)[0]}")
             server = await stack.enter_async_context(running(replace(config, node=own, backup=backup)))
             nodes.append(server.node)
-        await until(lambda: all(private in node.serving()[1] for node in nodes), "both know the cause")
+        # The restore's process has a low priority, so on a busy machine it takes long to start.
+        await until(lambda: all(private in node.serving()[1] for node in nodes), "both know the cause", 200)
         for own in (node.config.node for node in nodes):
             for path in ("/health", "/health/ready"):
                 async with http.get(f"http://{own.admin_listen}{path}") as response:

@@ -112,14 +112,14 @@ def is_formed(running: list[Running]) -> bool:
     return any(m is not None and len(m.raft.configuration.voters) == len(running) for m in leading)
 
 
-async def until(holds: Callable[[], bool], what: str) -> None:
+async def until(holds: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
     """Wait until the condition holds."""
     try:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             while not holds():
                 await asyncio.sleep(0.005)
     except TimeoutError:
-        raise AssertionError(f"not within {TIMEOUT_S:g} s: {what}") from None
+        raise AssertionError(f"not within {timeout_s:g} s: {what}") from None
 
 
 async def rounds(replica: Replica, count: int = 3) -> None:
