@@ -87,7 +87,12 @@ class Rejoin:
 
         Raises RefusedByState if the cluster may need the state, and NotFound if there is none. The work
         continues if the caller is cancelled, because the replica may already be closed."""
-        return await asyncio.shield(self._host.create_task(self._rejoin()))
+        task = self._host.create_task(self._rejoin())
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            task.add_done_callback(_log_failure)
+            raise
 
     async def _rejoin(self) -> str:
         host = self._host
@@ -161,6 +166,15 @@ class Rejoin:
         self._starter.wait_for_space(error)
         self._starter.start_probing()
         return DiskFull(self._host.decision.reason, remedy=_REJOIN_AGAIN)
+
+
+def _log_failure(task: asyncio.Task[str]) -> None:
+    """Report the error of a rejoin whose caller no longer waits for it."""
+    try:
+        if not task.cancelled():
+            task.result()
+    except NeumannError as error:
+        log.warning("the rejoin failed after its caller had left: %s", error)
 
 
 def refusal(

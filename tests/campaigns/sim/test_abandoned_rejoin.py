@@ -1,0 +1,28 @@
+"""A rejoin continues when its caller has left."""
+
+import asyncio
+import gc
+
+from tests.campaigns.sim.keeping import form
+from tests.campaigns.sim.world import World
+
+
+def test_its_refusal_is_not_an_unhandled_error():
+    """The simulated loop fails on an exception that no task retrieves."""
+    world = World("abandoned rejoin")
+
+    async def script():
+        await form(world)
+        leader = world.leading()
+        process, node = leader.running
+        caller = process.spawn(node.rejoin())  # A leader refuses it.
+        await asyncio.sleep(0.000_01)
+        assert caller.cancel()
+        del caller
+        await asyncio.sleep(10)
+        gc.collect()
+        await asyncio.sleep(0.1)
+        assert world.leading() is leader
+
+    with world:
+        world.loop.run(script())
