@@ -85,6 +85,11 @@ def test_disks_after_failover_and_restart(cluster: Cluster) -> None:
     # This seals what follows the newest published snapshot, so that there is a sealed segment to compare.
     leader.must_admin("restore-point", "compared", "--no-wait")
     comparison = compare_disks(cluster)
+    if comparison.tables == 1:  # A compaction has just merged all table files, so add another one.
+        leader.must_request("PUT", "/kv/load/last", 1)
+        compare_disks(cluster)
+        leader.must_admin("restore-point", "compared-again", "--no-wait")
+        comparison = compare_disks(cluster)
     assert comparison.tables < 3 * ROWS // 60, "tables were merged"
     assert comparison.tables > 1 and comparison.snapshots >= 1 and comparison.segments >= 1
     cluster.stop()
