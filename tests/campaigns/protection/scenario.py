@@ -185,7 +185,8 @@ class Scenario:
             for key in [key for key in world.storage.objects if re.search(f"wal/.*{''.join(prefix)}", key)]:
                 del world.storage.objects[key]
         elif "timeline-retire" in remedy:
-            for timeline in remedy.split(f"timeline-retire --repo {world.location} ")[1].split():
+            arguments = remedy.split(f"timeline-retire --repo {world.location} ")[1]
+            for timeline in re.sub(r"^--encryption-key-file \S+", "", arguments).split():
                 retire.retire(world.direct()[1], timeline, world.clock.wall_ns(), status["timeline"])
         else:
             assert self.spare != world.location, "the new repository was refused too"
