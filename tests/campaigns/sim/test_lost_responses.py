@@ -43,7 +43,7 @@ def _counted(seed: str) -> tuple[int, int]:
             world.network.door(None, "client").call(leading.address, "write", [raw], 2.0)
         )
         while raw not in world.committed.model.commands.values():
-            await asyncio.sleep(0.000_1)
+            await asyncio.sleep(0.000_01)  # With a longer step, the response could arrive before the crash.
         world.network.cut(leading.name, "client")  # so that an answer on its way is lost too
         world.crash(leading)
         with pytest.raises(OutcomeUnknown):
