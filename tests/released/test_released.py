@@ -19,7 +19,13 @@ STORED, SURFACES = sorted(HERE.glob("v*.tar.gz")), sorted(HERE.glob("v*-surface.
 
 def test_the_files_of_every_release_are_there() -> None:
     assert [path.name for path in STORED] == ["v1.tar.gz", "v2.tar.gz", "v3.tar.gz"]
-    assert [path.name.removesuffix("-surface.json") for path in SURFACES] == ["v1", "v2", "v3", "v3.1"]
+    assert [path.name.removesuffix("-surface.json") for path in SURFACES] == [
+        "v1",
+        "v2",
+        "v3",
+        "v3.1",
+        "v3.2",
+    ]
 
 
 @pytest.mark.parametrize("layout", ["repo", "bucket"])
