@@ -30,7 +30,6 @@ claiming.py     claims a due job, which comes from offers.py, or from queue_scan
 backlog.py      counts, lists and cancels jobs
 
 blocking_*.py   names that a running 0.4.0 imports after an upgrade has replaced its files
-link.py         the former location of rpc/link.py
 """
 
 from __future__ import annotations
