@@ -18,11 +18,11 @@ from neumann.client.arguments import text
 from neumann.client.jobs import Claim
 from neumann.client.lifetime import Lifetime
 from neumann.client.own_writes import TableWrites, Write
-from neumann.client.pinned import PinnedView, ViewLost, is_from_old_node
+from neumann.client.pinned import PinnedView, ViewLost
 from neumann.client.reads import NEXT
 from neumann.client.row_cache import MISS, Version
 from neumann.client.rows import Row, condition, revision_of, row_of
-from neumann.client.transport import Address, Range, Scanned, Transport
+from neumann.client.transport import Address, Range, Scanned, Transport, is_from_old_node
 from neumann.client.watch import newest_index
 from neumann.errors import (
     BadInput,

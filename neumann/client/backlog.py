@@ -7,9 +7,8 @@ from contextlib import suppress
 
 from neumann.client import arguments, reads
 from neumann.client.jobs import Job
-from neumann.client.pinned import is_from_old_node
 from neumann.client.rows import Check, Delete, Operation, Row, batch_of
-from neumann.client.transport import Transport
+from neumann.client.transport import Transport, is_from_old_node
 from neumann.errors import BadInput, ConditionFailed, NeumannError, RefusedByState
 from neumann.format.job_states import STATES, JobCounts, JobState
 from neumann.format.jobs import DUE, FAILED, LEASES, TAKEN, is_timer

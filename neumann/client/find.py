@@ -7,10 +7,9 @@ from typing import Any
 
 from neumann.client import arguments
 from neumann.client.arguments import text
-from neumann.client.pinned import is_from_old_node
 from neumann.client.reads import PAGE_ROWS
 from neumann.client.rows import Row
-from neumann.client.transport import Transport
+from neumann.client.transport import Transport, is_from_old_node
 from neumann.errors import BadInput, RefusedByState, Unauthorized
 from neumann.format.command import unpack_value
 from neumann.format.find import Field, Query, make_query, not_ready, plain_field

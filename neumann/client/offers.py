@@ -8,10 +8,9 @@ import math
 from contextlib import suppress
 
 from neumann.client.lease import CLEANUP_S
-from neumann.client.pinned import is_from_old_node
 from neumann.client.queue_scan import QueueScan
 from neumann.client.rows import Row, row_of
-from neumann.client.transport import Transport
+from neumann.client.transport import Transport, is_from_old_node
 from neumann.client.turn import Turn
 from neumann.errors import BadInput, NeumannError, Unauthorized
 from neumann.format.jobs import DUE

@@ -6,24 +6,13 @@ from typing import Any, cast
 
 from neumann.client.reads import Page
 from neumann.client.row_cache import Version
-from neumann.client.transport import Transport
-from neumann.errors import BadInput, Forbidden, NeumannError
+from neumann.client.transport import Transport, is_from_old_node
+from neumann.errors import BadInput, Forbidden
 from neumann.format.find import Query
-
-_REFUSALS_OF_OLD_NODES = (
-    "is not a method of this server",
-    "an unknown method",
-    "a range is an array of three strings",
-)
 
 
 class ViewLost(Exception):
     """The view has expired, or the client now talks to another node."""
-
-
-def is_from_old_node(error: NeumannError) -> bool:
-    """Return whether an earlier release did not understand a request. Only its wording tells."""
-    return any(wording in error.message for wording in _REFUSALS_OF_OLD_NODES)
 
 
 async def pin(transport: Transport, name: bytes) -> int | None:

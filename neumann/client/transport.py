@@ -15,11 +15,17 @@ from typing import Any, NamedTuple, Protocol
 from neumann.client.context import Context
 from neumann.client.lifetime import Lifetime
 from neumann.client.row_cache import MISS, Cached, Version
+from neumann.errors import NeumannError
 from neumann.format.command import Command
 from neumann.format.find import Query
 
 Address = tuple[str, str]
 """The table and the key of a row."""
+_REFUSALS_OF_OLD_NODES = (
+    "is not a method of this server",
+    "an unknown method",
+    "a range is an array of three strings",
+)
 Range = tuple[str, str, str] | Query
 """The query of a `find`, or (table, start, stop). An empty `stop` is the end of the table."""
 
@@ -74,3 +80,8 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """End the lifetime, and release the connections or the node."""
+
+
+def is_from_old_node(error: NeumannError) -> bool:
+    """Return whether an earlier release did not understand a request. Only its wording tells."""
+    return any(wording in error.message for wording in _REFUSALS_OF_OLD_NODES)
